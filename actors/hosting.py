@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from raylite.actors.features.calls.pool import FunctionPool
-from raylite.actors.features.live.budget import LiveQueryBudget
-from raylite.actors.scheduler.resources import Resources
-from raylite.actors.service.service import Service
+from raylite.actors.features.calls.pool import FunctionProcessPool
+from raylite.actors.features.live.budget import LiveQueryCpuBudget
+from raylite.actors.scheduler.resources import SqlResources
+from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.config import Config
 
@@ -21,27 +21,34 @@ class ProcessContext:
 
     Attributes:
         host: The host, or None in a dedicated actor.
-        resources: The threads, memory, admission and child processes for SQL.
+        sql_resources: The threads, memory, admission and child processes for SQL.
         functions: The processes that run the functions of `Database.call`.
-        watch_budget: The limit on the load that live queries cause.
+        live_query_budget: The limit on the load that live queries cause.
     """
 
-    host: Service | None
-    resources: Resources
-    functions: FunctionPool
-    watch_budget: LiveQueryBudget = field(default_factory=LiveQueryBudget)
+    host: ActorService | None
+    sql_resources: SqlResources
+    functions: FunctionProcessPool
+    live_query_budget: LiveQueryCpuBudget = field(default_factory=LiveQueryCpuBudget)
 
     @classmethod
-    def dedicated(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> ProcessContext:
-        """Create the context for an actor with its own process. See `Resources.dedicated` for the arguments."""
-        return cls(None, Resources.dedicated(name, config, crash), FunctionPool(config, 1))
+    def for_dedicated_actor(
+        cls, name: str, config: Config, crash: Callable[[BaseException], None]
+    ) -> ProcessContext:
+        """Create the context for an actor with its own process.
+
+        See `SqlResources.for_dedicated_actor` for the arguments.
+        """
+        return cls(
+            None, SqlResources.for_dedicated_actor(name, config, crash), FunctionProcessPool(config, 1)
+        )
 
     @classmethod
-    def shared(cls, host: Service) -> ProcessContext:
+    def for_host(cls, host: ActorService) -> ProcessContext:
         """Create the context that the guests of a host share."""
         config = host.settings.config
-        resources = Resources.shared(host.name, config, host.surroundings.crash)
-        return cls(host, resources, FunctionPool(config, limits.CALL_PROCESSES))
+        resources = SqlResources.for_host(host.name, config, host.environment.crash)
+        return cls(host, resources, FunctionProcessPool(config, limits.CALL_PROCESSES))
 
     async def release(self) -> None:
         """Stop the threads and child processes, unless a host shares them. Call this after the database has closed."""
@@ -51,4 +58,4 @@ class ProcessContext:
     async def stop(self) -> None:
         """End the threads and the child processes. Safe to repeat."""
         await self.functions.stop()
-        await self.resources.stop()
+        await self.sql_resources.stop()

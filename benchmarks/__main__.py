@@ -190,7 +190,7 @@ async def measure(
     plain, streaming = Runtime(settings, streams=False), Runtime(settings)
     called = open_handle(plain, entry, client_region(settings))
     bare: Any = ray.remote(Bare).options(num_cpus=0).remote()
-    connection = await streaming.caller(client_region(settings)).connection("primary:bench")
+    connection = await streaming.transport_for_region(client_region(settings)).connection("primary:bench")
     await bare.call.remote()
     limits = {
         "stream": await median_ms(connection.ping),

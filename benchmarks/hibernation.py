@@ -22,8 +22,8 @@ import raylite
 from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
 from raylite.policies.config import PLACEMENTS
-from raylite.policies.status import Overview
-from raylite.router.cli.lifecycle.cluster import descendants
+from raylite.policies.status import SystemOverview
+from raylite.router.cli.lifecycle.cluster import descendant_pids
 from raylite.router.client import api
 from raylite.router.execution.background import background
 
@@ -73,15 +73,15 @@ async def until_asleep(awake: int, count: int) -> None:
     """Waits until all but so many of them are."""
     async with asyncio.timeout(LIMIT_SECONDS):
         while True:
-            overview: Overview = await ray_calls.call("registry", "overview", seconds=LIMIT_SECONDS)
-            if overview.asleep >= count - awake:
+            overview: SystemOverview = await ray_calls.call("registry", "overview", seconds=LIMIT_SECONDS)
+            if overview.hibernating_database_count >= count - awake:
                 return
             await asyncio.sleep(1)
 
 
 def footprint(folder: Path) -> tuple[int, float, float]:
     """Processes of the system, their private memory in MB, and what its files take on the disk, in MB."""
-    pids = [int(os.getpid()), *descendants(os.getpid())]
+    pids = [int(os.getpid()), *descendant_pids(os.getpid())]
     memory = sum(_private_bytes(pid) for pid in pids)
     files = sum(path.stat().st_blocks * 512 for path in folder.rglob("*") if path.is_file())
     return len(pids), memory / 1e6, files / 1e6

@@ -81,7 +81,7 @@ class Http:
 async def measure(console: Console, port: int) -> list[Turns]:
     """Runs everything and prints it."""
     await raylite.connect_async("bench", create=True)
-    (base,) = await gateway.serve(Listen("127.0.0.1", port, "", insecure=True))
+    (base,) = await gateway.ensure_gateways_running(Listen("127.0.0.1", port, "", insecure=True))
     url = f"{base}/d1/bench"
     both = [
         Http("raylite", "flushed by 3 of 5 followers", url),
@@ -91,7 +91,7 @@ async def measure(console: Console, port: int) -> list[Turns]:
         await one.begin()
     found = await in_turns(both, SESSIONS)
     show_turns(console, found, SESSIONS)
-    await gateway.stop(port)
+    await gateway.stop_gateways(port)
     return found
 
 

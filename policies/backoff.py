@@ -10,22 +10,22 @@ _MAX_DOUBLINGS = 32
 
 
 class Backoff(msgspec.Struct, frozen=True):
-    """Delays that double from `first_seconds` up to `max_seconds`. Jitter shortens each by up to half.
+    """Delays that double from `first_delay_seconds` up to `max_delay_seconds`. Jitter shortens each by up to half.
 
     The jitter keeps peers that failed together from retrying together.
     """
 
-    first_seconds: float
-    max_seconds: float
+    first_delay_seconds: float
+    max_delay_seconds: float
 
     def __post_init__(self) -> None:
-        if not 0 < self.first_seconds <= self.max_seconds:
+        if not 0 < self.first_delay_seconds <= self.max_delay_seconds:
             raise ValueError(
-                f"the first delay ({self.first_seconds} s) must be positive "
-                f"and must not exceed the longest delay ({self.max_seconds} s)"
+                f"the first delay ({self.first_delay_seconds} s) must be positive "
+                f"and must not exceed the longest delay ({self.max_delay_seconds} s)"
             )
 
-    def delay(self, attempt: int, jitter: float) -> float:
+    def delay_seconds(self, attempt: int, jitter: float) -> float:
         """Return the seconds to wait after failure number `attempt`, from 0.
 
         `jitter` is a random number from 0 to 1.
@@ -35,5 +35,5 @@ class Backoff(msgspec.Struct, frozen=True):
                 f"attempt ({attempt}) must be at least 0, and jitter ({jitter}) must be from 0 to 1"
             )
         # Without a bound on the exponent a peer that is gone for weeks would overflow the float.
-        full = min(self.max_seconds, math.ldexp(self.first_seconds, min(attempt, _MAX_DOUBLINGS)))
+        full = min(self.max_delay_seconds, math.ldexp(self.first_delay_seconds, min(attempt, _MAX_DOUBLINGS)))
         return full * (1 + jitter) / 2

@@ -17,10 +17,10 @@ import msgspec
 from raylite.policies.errors import BookmarkError
 
 DIGEST_BYTES = 12
-HISTORY_BYTES = 4
-_PACKED_LAYOUT = struct.Struct(f">IQ{HISTORY_BYTES}s{DIGEST_BYTES}s")
-PACKED_BYTES = _PACKED_LAYOUT.size
-_CACHE_SIZE = 256
+HISTORY_ID_BYTES = 4
+_PACKED_LAYOUT = struct.Struct(f">IQ{HISTORY_ID_BYTES}s{DIGEST_BYTES}s")
+PACKED_BOOKMARK_BYTES = _PACKED_LAYOUT.size
+_PARSE_AND_FORMAT_CACHE_ENTRIES = 256
 """Size of the caches for parsing and formatting bookmarks. Consecutive queries often carry the same bookmark."""
 _BOOKMARK_PATTERN = re.compile(r"([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})([0-9a-f]{24})")
 
@@ -43,7 +43,7 @@ class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
     digest: bytes
 
     @classmethod
-    @lru_cache(_CACHE_SIZE)
+    @lru_cache(_PARSE_AND_FORMAT_CACHE_ENTRIES)
     def parse(cls, text: str) -> Bookmark:
         """Parse the text form of a bookmark. Raises `BookmarkError` if it is malformed."""
         match = _BOOKMARK_PATTERN.fullmatch(text)
@@ -56,31 +56,31 @@ class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
 
     @classmethod
     def unpack(cls, packed: bytes | memoryview) -> Bookmark:
-        """Decode a bookmark from the `PACKED_BYTES` bytes that `pack` returns."""
+        """Decode a bookmark from the `PACKED_BOOKMARK_BYTES` bytes that `pack` returns."""
         return cls(*_PACKED_LAYOUT.unpack(packed))
 
     def pack(self) -> bytes:
-        """Encode the bookmark in `PACKED_BYTES` bytes."""
+        """Encode the bookmark in `PACKED_BOOKMARK_BYTES` bytes."""
         return _PACKED_LAYOUT.pack(self.epoch, self.sequence, self.history, self.digest)
 
     def __str__(self) -> str:
         return _format_bookmark(self)
 
 
-@lru_cache(_CACHE_SIZE)
+@lru_cache(_PARSE_AND_FORMAT_CACHE_ENTRIES)
 def _format_bookmark(bookmark: Bookmark) -> str:
     high, low = divmod(bookmark.sequence, 1 << 32)
     return f"{bookmark.epoch:08x}-{high:08x}-{low:08x}-{bookmark.history.hex()}{bookmark.digest.hex()}"
 
 
-def origin(database_id: str) -> Bookmark:
+def initial_bookmark(database_id: str) -> Bookmark:
     """Return the bookmark of a database's empty log: epoch 0, sequence 0 and a digest of the database's id."""
     raw = database_id.encode()
-    history = blake2b(raw, digest_size=HISTORY_BYTES, person=b"raylite-history").digest()
+    history = blake2b(raw, digest_size=HISTORY_ID_BYTES, person=b"raylite-history").digest()
     return Bookmark(0, 0, history, blake2b(raw, digest_size=DIGEST_BYTES).digest())
 
 
-def extend(digest: bytes, encoded: bytes | memoryview) -> bytes:
+def extend_log_digest(digest: bytes, encoded: bytes | memoryview) -> bytes:
     """Return the log's running digest after the bytes `encoded`. It is BLAKE2b of `digest` followed by those bytes."""
     state = blake2b(digest, digest_size=DIGEST_BYTES)
     state.update(encoded)

@@ -8,9 +8,9 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.freshness import Health
+from raylite.policies.freshness import ActorHealth
 from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import Rebuilt
+from raylite.policies.rebuilt import RecoveryPoint
 from raylite.policies.system import primary_name, replica_name
 
 
@@ -48,8 +48,8 @@ class Fork(msgspec.Struct, frozen=True):
     time_us: int
 
 
-class Placement(msgspec.Struct, frozen=True):
-    """Where a primary or replica runs. `host` is the host's name, or "" for a dedicated actor."""
+class ActorPlacement(msgspec.Struct, frozen=True):
+    """Where a primary or replica runs. `primary_host` is the host's name, or "" for a dedicated actor."""
 
     actor: str
     region: str
@@ -59,14 +59,14 @@ class Placement(msgspec.Struct, frozen=True):
 class RouteEntry(msgspec.Struct, frozen=True):
     """The actors that a client sends one database's queries to.
 
-    `on_demand` lists the regions whose replica starts only when a session first reads there.
+    `on_demand_regions` lists the regions whose replica starts only when a session first reads there.
     """
 
     database_id: str
     name: str
-    primary: Placement
-    replicas: tuple[Placement, ...]
-    on_demand: tuple[str, ...] = ()
+    primary: ActorPlacement
+    replicas: tuple[ActorPlacement, ...]
+    on_demand_regions: tuple[str, ...] = ()
 
 
 class DatabaseEntry(msgspec.Struct, frozen=True):
@@ -75,39 +75,39 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     Attributes:
         members: The followers to contact first, or None until the database has some.
         region: The region of the primary.
-        replicas: The regions that have a replica, or get one on demand.
+        replica_regions: The regions that have a replica, or get one on demand.
         replication: "auto", "disabled" or a comma-separated list of regions.
         created_us: The time of creation, as Unix time in microseconds.
-        fork: The origin of a fork.
-        asleep: Whether the database has no actors until it is next used. It follows from `state`.
-        rebuilt: The last recovery from cold storage.
+        fork_origin: The origin of a fork.
+        is_hibernating: Whether the database has no actors until it is next used. It follows from `state`.
+        last_recovery: The last recovery from cold storage.
         placement: The `PlacementMode` that was set for this database.
-        hosts: The host of each primary or replica that runs in a shared host, by actor name.
-        on_demand: The regions in `replicas` whose replica has not started yet.
+        hosts_by_actor: The host of each primary or replica that runs in a shared host, by actor name.
+        on_demand_regions: The regions in `replica_regions` whose replica has not started yet.
     """
 
     database_id: str
     name: str
     members: Members | None
     region: str
-    replicas: tuple[str, ...]
+    replica_regions: tuple[str, ...]
     replication: str
     created_us: int
-    fork: Fork | None = None
-    asleep: bool = False
-    rebuilt: Rebuilt | None = None
+    fork_origin: Fork | None = None
+    is_hibernating: bool = False
+    last_recovery: RecoveryPoint | None = None
     placement: str = "auto"
-    hosts: dict[str, str] = {}
-    on_demand: tuple[str, ...] = ()
+    hosts_by_actor: dict[str, str] = {}
+    on_demand_regions: tuple[str, ...] = ()
     state: DatabaseState = DatabaseState.ACTIVE
 
     @property
-    def host(self) -> str:
+    def primary_host(self) -> str:
         """The shared host that runs the primary, or "" if the primary has its own actor or is not running."""
-        return self.hosts.get(primary_name(self.name), "")
+        return self.hosts_by_actor.get(primary_name(self.name), "")
 
     @property
-    def copies(self) -> dict[str, str]:
+    def hosts_of_expected_actors(self) -> dict[str, str]:
         """The primary and replicas that should be running, primary first, each with the name of its shared host.
 
         The keys are actor names. The host is "" for a primary or replica that has its own Ray actor.
@@ -124,7 +124,9 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         """
         if state is not self.state and state not in STATE_TRANSITIONS[self.state]:
             raise ValueError(f"database {self.name!r} cannot go from {self.state} to {state}")
-        return msgspec.structs.replace(self, state=state, asleep=not state.is_awake, hosts={}, on_demand=())
+        return msgspec.structs.replace(
+            self, state=state, is_hibernating=not state.is_awake, hosts_by_actor={}, on_demand_regions=()
+        )
 
     def with_hosts(self, hosts: Mapping[str, str]) -> DatabaseEntry:
         """Return a copy of this catalogue entry that assigns its actors to shared hosts.
@@ -135,30 +137,30 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         """
         primary = primary_name(self.name)
         if primary not in hosts:
-            return msgspec.structs.replace(self, hosts={}, on_demand=())
-        regions = {replica_name(self.name, region): region for region in self.replicas}
+            return msgspec.structs.replace(self, hosts_by_actor={}, on_demand_regions=())
+        regions = {replica_name(self.name, region): region for region in self.replica_regions}
         kept = {actor: host for actor, host in hosts.items() if actor == primary or actor in regions}
         on_demand = tuple(region for actor, region in regions.items() if actor not in kept)
-        return msgspec.structs.replace(self, hosts=kept, on_demand=on_demand)
+        return msgspec.structs.replace(self, hosts_by_actor=kept, on_demand_regions=on_demand)
 
     @property
     def route(self) -> RouteEntry:
         """Where clients find the primary and replicas while the database is not hibernating."""
 
-        def placed(actor: str, region: str) -> Placement:
-            return Placement(actor, region, self.hosts.get(actor, ""))
+        def placed(actor: str, region: str) -> ActorPlacement:
+            return ActorPlacement(actor, region, self.hosts_by_actor.get(actor, ""))
 
-        started = (region for region in self.replicas if region not in self.on_demand)
+        started = (region for region in self.replica_regions if region not in self.on_demand_regions)
         replicas = tuple(placed(replica_name(self.name, region), region) for region in started)
         primary = placed(primary_name(self.name), self.region)
-        return RouteEntry(self.database_id, self.name, primary, replicas, self.on_demand)
+        return RouteEntry(self.database_id, self.name, primary, replicas, self.on_demand_regions)
 
 
 class DatabasePage(msgspec.Struct, frozen=True):
-    """One page of the list of databases, sorted by name. `total` counts the matches on all pages."""
+    """One page of the list of databases, sorted by name. `total_matches` counts the matches on all pages."""
 
     entries: tuple[DatabaseEntry, ...]
-    total: int
+    total_matches: int
 
 
 class RoutingTable(msgspec.Struct, frozen=True):
@@ -167,17 +169,17 @@ class RoutingTable(msgspec.Struct, frozen=True):
     A table with a higher version replaces a table with a lower version from the same source.
 
     Attributes:
-        policy: A pickled routing policy, or b"" for the default.
-        health: The health of the actors that were polled, by name.
-        source: The routing actor's process, or "" for the registry.
-        since: The version to which this change applies, or 0 for a complete table.
-        gone: The databases that no longer have a route.
+        pickled_policy: A pickled routing policy, or b"" for the default.
+        health_by_actor: The health of the actors that were polled, by name.
+        source_process: The routing actor's process, or "" for the registry.
+        base_version: The version to which this change applies, or 0 for a complete table.
+        removed_databases: The databases that no longer have a route.
     """
 
     version: int
     routes: dict[str, RouteEntry]
-    policy: bytes = b""
-    health: dict[str, Health] = {}
-    source: str = ""
-    since: int = 0
-    gone: tuple[str, ...] = ()
+    pickled_policy: bytes = b""
+    health_by_actor: dict[str, ActorHealth] = {}
+    source_process: str = ""
+    base_version: int = 0
+    removed_databases: tuple[str, ...] = ()

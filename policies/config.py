@@ -33,9 +33,9 @@ RANGES = {
     # The page caches of a process's connections share the heap.
     "sqlite_heap_bytes": Range(64 << 20, 1 << 40),
     "result_rows": Range(1, 1_000_000_000),
-    # A result travels in one frame (`limits.FRAME_BYTES`).
+    # A result travels in one frame (`limits.MAX_FRAME_BYTES`).
     "result_bytes": Range(1 << 10, 256 << 20),
-    # A lease must outlast several heartbeats, and a takeover must fit in `limits.START_SECONDS`.
+    # A lease must outlast several heartbeats, and a takeover must fit in `limits.ACTOR_START_TIMEOUT_SECONDS`.
     "lease_seconds": Range(2, 30),
     "dedicated_per_node": Range(0, 1000),
     "hosts_per_node": Range(1, 64),

@@ -19,32 +19,32 @@ class FetchCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
     The response is a `CursorBatch`, or empty if the statement has not produced that batch after a while.
     """
 
-    cursor: str
-    batch: int
+    cursor_id: str
+    batch_number: int
 
 
 class RenewCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A request that keeps a server-side cursor from expiring. The response is empty."""
 
-    cursor: str
+    cursor_id: str
 
 
 class CloseCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A request to stop a server-side cursor's statement and discard its rows. The response is empty."""
 
-    cursor: str
+    cursor_id: str
 
 
 class CursorBatch(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """One batch of result rows from a server-side cursor.
 
     Attributes:
-        data: A MessagePack array of rows, or empty if the statement failed.
+        encoded_rows: A MessagePack array of rows, or empty if the statement failed.
         is_last: Whether this batch completes the result.
         error: Why the statement failed.
     """
 
-    data: bytes
+    encoded_rows: bytes
     is_last: bool
     error: Failure | None = None
 

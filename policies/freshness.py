@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.policies.limits import HEALTH_SAMPLES
+from raylite.policies.limits import MAX_COMMIT_HISTORY_SAMPLES
 
-_ROUNDING_STEPS = (1, 2, 5)
+_LAG_ROUNDING_STEPS = (1, 2, 5)
 
 
-class Health(msgspec.Struct, frozen=True):
+class ActorHealth(msgspec.Struct, frozen=True):
     """Whether a primary or replica responded to the routing actor's last poll, and how far it lags.
 
     Attributes:
@@ -33,19 +33,19 @@ class CommitHistory:
     """
 
     def __init__(self) -> None:
-        self._samples: list[tuple[float, str]] = []
+        self._timed_bookmarks: list[tuple[float, str]] = []
 
-    def record(self, bookmark: str, now: float) -> None:
+    def record_commit(self, bookmark: str, now: float) -> None:
         """Record that the primary had committed this bookmark by the time `now`."""
-        if self._samples and bookmark <= self._samples[-1][1]:
+        if self._timed_bookmarks and bookmark <= self._timed_bookmarks[-1][1]:
             return
-        if len(self._samples) >= HEALTH_SAMPLES:
-            del self._samples[1::2]
-        self._samples.append((now, bookmark))
+        if len(self._timed_bookmarks) >= MAX_COMMIT_HISTORY_SAMPLES:
+            del self._timed_bookmarks[1::2]
+        self._timed_bookmarks.append((now, bookmark))
 
     def has_commit_after(self, bookmark: str) -> bool:
         """Return whether the primary is known to have committed a log entry after this bookmark."""
-        return bool(self._samples) and self._samples[-1][1] > bookmark
+        return bool(self._timed_bookmarks) and self._timed_bookmarks[-1][1] > bookmark
 
     def lag_ms(self, bookmark: str, now: float) -> float:
         """Return the lag of a replica at this bookmark: the time since the primary was first seen with a later commit.
@@ -54,13 +54,13 @@ class CommitHistory:
 
         The time is rounded up to 1, 2, 5, 10, 20, ... seconds, so that clients do not get a route update every second.
         """
-        beyond = next((seen for seen, committed in self._samples if committed > bookmark), now)
-        return 1000 * round_up_to_step(now - beyond) if now - beyond >= 1 else 0.0
+        beyond = next((seen for seen, committed in self._timed_bookmarks if committed > bookmark), now)
+        return 1000 * round_up_lag_seconds(now - beyond) if now - beyond >= 1 else 0.0
 
 
-def round_up_to_step(seconds: float) -> float:
+def round_up_lag_seconds(seconds: float) -> float:
     """Round up to the next number of the series 1, 2, 5, 10, 20, 50, ..."""
     unit = 1
-    while seconds > _ROUNDING_STEPS[-1] * unit:
+    while seconds > _LAG_ROUNDING_STEPS[-1] * unit:
         unit *= 10
-    return float(next(step * unit for step in _ROUNDING_STEPS if seconds <= step * unit))
+    return float(next(step * unit for step in _LAG_ROUNDING_STEPS if seconds <= step * unit))

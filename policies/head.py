@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-RECONNECT_SETTING: Final = "gcs_rpc_server_reconnect_timeout_s"
+GCS_RECONNECT_TIMEOUT_SETTING: Final = "gcs_rpc_server_reconnect_timeout_s"
 """Ray's setting for the time after which a process exits if it cannot reach the head."""
-RECONNECT_VARIABLE: Final = f"RAY_{RECONNECT_SETTING}"
-RAY_RECONNECT_SECONDS: Final = 60
+GCS_RECONNECT_TIMEOUT_ENV_VAR: Final = f"RAY_{GCS_RECONNECT_TIMEOUT_SETTING}"
+DEFAULT_GCS_RECONNECT_SECONDS: Final = 60
 """Ray's default for the time after which a process that cannot reach the head exits."""
 
 
@@ -36,13 +36,13 @@ def head_status(gcs_storage: str, head_actors: list[str], worker_seconds: list[i
     return HeadStatus(gcs_storage, is_persistent, min(worker_seconds, default=0), tuple(sorted(head_actors)))
 
 
-def reconnect_seconds(environment: Mapping[str, str], system_config: Mapping[str, object]) -> int:
+def gcs_reconnect_timeout_seconds(environment: Mapping[str, str], system_config: Mapping[str, object]) -> int:
     """Return the seconds for which a Ray process is sure to keep running after it loses contact with Ray's head node.
 
     A process has several connections to the GCS. Ray opens the first connection before it has fetched the head's
     `--system-config`, so only the environment sets that connection's timeout. The shortest timeout ends the process.
     """
-    given = environment.get(RECONNECT_VARIABLE, "")
-    seconds = int(given) if given.isdecimal() else RAY_RECONNECT_SECONDS
-    configured = str(system_config.get(RECONNECT_SETTING, ""))
+    given = environment.get(GCS_RECONNECT_TIMEOUT_ENV_VAR, "")
+    seconds = int(given) if given.isdecimal() else DEFAULT_GCS_RECONNECT_SECONDS
+    configured = str(system_config.get(GCS_RECONNECT_TIMEOUT_SETTING, ""))
     return min(seconds, int(configured)) if configured.isdecimal() else seconds

@@ -13,9 +13,12 @@ import msgspec
 from raylite.policies.errors import ParameterError
 from raylite.policies.system import PrimaryConfig, ReplicaConfig, primary_name, replica_name
 
-HOST_PREFIX = "host:"
-VERSION_COUNTER_BITS = 32
-"""The number of low bits of `Assignments.version` that count messages. The higher bits hold the registry's epoch."""
+HOST_NAME_PREFIX = "host:"
+ASSIGNMENT_VERSION_COUNTER_BITS = 32
+"""The number of low bits of `HostAssignments.version` that count messages.
+
+The higher bits hold the registry's epoch.
+"""
 
 GuestConfig = PrimaryConfig | ReplicaConfig
 
@@ -39,7 +42,7 @@ class PlacementMode(enum.StrEnum):
         raise ParameterError(f"{text!r} is not a placement", "Use auto, dedicated or shared.")
 
 
-class Assignments(msgspec.Struct, frozen=True):
+class HostAssignments(msgspec.Struct, frozen=True):
     """A change to the guests of one host.
 
     The registry assigns `version` after committing a change, and before it reads the catalogue for a complete list.
@@ -47,17 +50,18 @@ class Assignments(msgspec.Struct, frozen=True):
 
     Attributes:
         version: Increases with every message, also across restarts of the registry.
-        open: The guests to run. A guest that is already running is left alone.
-        close: The names of the guests to stop.
-        complete: Whether `open` lists every guest, so that all others stop. Such guests start gradually.
-        sync_request: The `HostReport.sync_request` that a complete list responds to, or 0.
+        actors_to_open: The guests to run. A guest that is already running is left alone.
+        actors_to_close: The names of the guests to stop.
+        is_complete_list: Whether `actors_to_open` lists every guest, so that all others stop. Such guests start
+            gradually.
+        full_list_request_id: The `HostReport.full_list_request_id` that a complete list responds to, or 0.
     """
 
     version: int
-    open: tuple[GuestConfig, ...] = ()
-    close: tuple[str, ...] = ()
-    complete: bool = False
-    sync_request: int = 0
+    actors_to_open: tuple[GuestConfig, ...] = ()
+    actors_to_close: tuple[str, ...] = ()
+    is_complete_list: bool = False
+    full_list_request_id: int = 0
 
 
 class HostReport(msgspec.Struct, frozen=True):
@@ -65,28 +69,30 @@ class HostReport(msgspec.Struct, frozen=True):
 
     Attributes:
         capacity: The number of guests that fit in the host's budgets.
-        sync_request: Not 0 if the host needs a complete list of its guests, because it is new or a guest has failed.
-        stuck: Guests with a thread that cannot be stopped. Only the end of the host's process frees their resources.
-        idle: The guests that have been idle longest, with their idle time in seconds, longest first.
-        busy: The busiest guests, with their queries per second, busiest first.
-        silent_followers: The followers that do not respond to this host.
+        full_list_request_id: Not 0 if the host needs a complete list of its guests, because it is new or a guest has
+            failed.
+        stuck_actors: Guests with a thread that cannot be stopped. Only the end of the host's process frees their
+            resources.
+        idle_actors: The guests that have been idle longest, with their idle time in seconds, longest first.
+        busy_actors: The busiest guests, with their queries per second, busiest first.
+        unresponsive_followers: The followers that do not respond to this host.
     """
 
     capacity: int
-    sync_request: int = 0
-    stuck: tuple[str, ...] = ()
-    idle: tuple[tuple[str, float], ...] = ()
-    busy: tuple[tuple[str, float], ...] = ()
-    silent_followers: tuple[str, ...] = ()
+    full_list_request_id: int = 0
+    stuck_actors: tuple[str, ...] = ()
+    idle_actors: tuple[tuple[str, float], ...] = ()
+    busy_actors: tuple[tuple[str, float], ...] = ()
+    unresponsive_followers: tuple[str, ...] = ()
 
 
 class GuestBookmarks(msgspec.Struct, frozen=True):
     """The bookmarks of a host's guests that changed after some version. The bookmark of a closed guest is "".
 
-    A version is meaningful only together with its `source`, which identifies the host's process.
+    A version is meaningful only together with its `source_process`, which identifies the host's process.
     """
 
-    source: str
+    source_process: str
     version: int
     bookmarks: dict[str, str]
 
@@ -96,13 +102,13 @@ class GuestMissing(msgspec.Struct, frozen=True):
 
 
 def registry_epoch_of(version: int) -> int:
-    """Return the epoch of the registry that issued an `Assignments.version`."""
-    return version >> VERSION_COUNTER_BITS
+    """Return the epoch of the registry that issued an `HostAssignments.version`."""
+    return version >> ASSIGNMENT_VERSION_COUNTER_BITS
 
 
 def host_name(region: str, number: int) -> str:
     """Return the actor name of a region's host."""
-    return f"{HOST_PREFIX}{region}:{number}"
+    return f"{HOST_NAME_PREFIX}{region}:{number}"
 
 
 def guest_name(config: GuestConfig) -> str:

@@ -28,15 +28,15 @@ BATCH_STATEMENTS = 10_000
 """Maximum number of statements in a batch."""
 MANY_ROWS = 100_000
 """Maximum number of parameter rows in one `run_many` call."""
-RESULT_BYTES = 256 << 20
+MAX_RESULT_BYTES_SETTING = 256 << 20
 """The largest value of the `result_bytes` setting. A network frame must be able to hold a result of this size."""
 STUCK_SECONDS = 5.0
 """Time that a timed-out statement has to stop. If it keeps running, raylite restarts the actor."""
-EXIT_GRACE_SECONDS = 0.1
+STUCK_PROCESS_EXIT_GRACE_SECONDS = 0.1
 """Time to send errors to the callers of a stuck statement before the process exits."""
 DATABASE_BYTES = 256 << 30
 """Maximum size of a database."""
-SQLITE_BUSY_SECONDS = 1.0
+SQLITE_BUSY_TIMEOUT_SECONDS = 1.0
 """Time that a statement waits for a file lock that another connection holds."""
 NAME_CHARACTERS = name_rules.NAME_CHARACTERS
 """Maximum length of a database name."""
@@ -46,61 +46,61 @@ FOLLOWERS = 5
 """Number of durability followers per database. A majority of them is a quorum."""
 FOLLOWER_NODES = 64
 """Maximum number of nodes that run a durability follower."""
-CHUNK_BYTES = 1 << 20
+MAX_LOG_CHUNK_BYTES = 1 << 20
 """Maximum size of the pages in one log chunk. A larger log entry is split into several chunks."""
-APPEND_BYTES = 1 << 20
+MAX_APPEND_MESSAGE_BYTES = 1 << 20
 """Maximum size of the chunks in one append message. A message can always hold one chunk."""
 PEER_INFLIGHT_BYTES = 8 << 20
 """Maximum size of the chunks that a leader has sent to one peer and that the peer has not acknowledged."""
-REPLICA_AHEAD_CHUNKS = 64
+REPLICA_EARLY_SEND_THRESHOLD_CHUNKS = 64
 """Number of uncommitted log chunks above which the primary sends chunks to replicas before they are committed.
 
 Below this number, a replica receives the chunks together with the news of their commit.
 """
-LOG_WINDOW_BYTES = 32 << 20
+IN_MEMORY_LOG_BYTES = 32 << 20
 """Size of the recent chunks that a leader keeps in memory for peers that lag."""
-UNCOMMITTED_ENTRIES = 4096
+MAX_UNCOMMITTED_CHUNKS = 4096
 """Maximum number of log chunks that may wait for a quorum. Above it, the thread that runs writes pauses."""
-READ_BYTES = 4 << 20
+FOLLOWER_LOG_READ_BYTES = 4 << 20
 """Size of the log data that one request reads from a follower."""
 LEASE_SECONDS = 2.0
 """The shortest lease that an operator can set. Heartbeats and failure detection are sized for it."""
-LEASE_DRIFT_SECONDS = 0.2
+LEASE_CLOCK_DRIFT_SECONDS = 0.2
 """Margin by which a primary treats its lease as shorter than the followers do, to allow for clock drift."""
 HEARTBEAT_SECONDS = 0.3
 """Interval at which a leader sends heartbeats to its peers."""
-TICK_SECONDS = 0.1
+PRIMARY_TICK_SECONDS = 0.1
 """Interval at which a primary checks its heartbeats and deadlines."""
-QUORUM_CHECK_SECONDS = LEASE_SECONDS / 8
+QUORUM_CHECK_REUSE_SECONDS = LEASE_SECONDS / 8
 """Time for which a primary reuses a successful check that a quorum of followers responds."""
-PEER_SILENCE_SECONDS = 1.5
+PEER_UNRESPONSIVE_SECONDS = 1.5
 """Time without a response after which a follower counts as unresponsive."""
-LOG_READ_SECONDS = 2.0
+LOG_READ_TIMEOUT_SECONDS = 2.0
 """Time that a follower has to respond to a read of its log. Another follower is then asked."""
-RETRY_SECONDS = 0.3
+RETRY_DELAY_SECONDS = 0.3
 """Pause before a failed internal request is retried."""
 RESTART_WAIT_SECONDS = 10.0
 """After followers restart, the time that a database waits for its missing followers before it opens."""
-RESTART_GRACE_SECONDS = 1.0
+MIN_FOLLOWER_WAIT_AFTER_RESTART_SECONDS = 1.0
 """Minimum time that a new primary waits for missing followers after a restart, so that distant ones can respond."""
-COMMIT_SEARCH_SECONDS = 3.0
+TAKEOVER_COMMIT_SEARCH_SECONDS = 3.0
 """Time that a new primary without all its followers has to find committed entries in cold storage and local files."""
-MIN_SKIPPED_EPOCHS = 256
+MIN_TAKEOVER_EPOCH_JUMP = 256
 """Minimum number of epochs that a new primary skips if it stops waiting for absent followers.
 
 The absent followers may already have seen the skipped epochs.
 """
-MAX_SKIPPED_EPOCHS = 1280
+MAX_TAKEOVER_EPOCH_JUMP = 1280
 """Maximum number of epochs that a new primary skips if it stops waiting for absent followers."""
-REMEMBERED_POSITIONS = 65_536
+MAX_KEPT_LOG_DIGESTS = 65_536
 """Number of recent log positions whose digests a primary or replica keeps, to validate bookmarks exactly."""
-REMEMBERED_EPOCHS = 1000
+MAX_EPOCH_TABLE_ENTRIES = 1000
 """Number of epochs whose first position a log records, to validate bookmarks whose digests are no longer kept."""
 
 # Queries
 RESPONSE_GRACE_SECONDS = 0.5
 """Time that a caller waits beyond a request's deadline, so that the server's own timeout error arrives first."""
-THREAD_GRACE_SECONDS = 5.0
+BLOCKING_CALL_GRACE_SECONDS = 5.0
 """Time beyond a query's timeout for which a blocked thread waits for the event loop that runs the query."""
 CONFIRM_SECONDS = 5.0
 """Time that a write waits for a quorum that makes no progress. The write then raises `OutcomeUnknown`."""
@@ -115,47 +115,47 @@ REMEMBERED_KEY_BYTES = 8 << 20
 """Maximum total size of the results that are stored with those idempotency keys."""
 OUTCOME_BYTES = 16 << 10
 """Maximum size of a write's returned rows that a retry can resend. Larger rows raise `OutcomeNotKept`."""
-READ_ATTEMPTS = 2
+MAX_CONCURRENT_READ_ATTEMPTS = 2
 """Maximum number of concurrent attempts of one read. A read that hangs its server must not reach every replica."""
 GROUP_COMMIT_WAIT_SECONDS = 0.008
 """Longest time that a write waits for others to join its group commit, while earlier entries wait for a quorum."""
-GROUP_COMMIT_QUERIES = 64
+MAX_GROUP_COMMIT_QUERIES = 64
 """Maximum number of queries in a group commit."""
-GROUP_COMMIT_BYTES = 16 << 20
+MAX_GROUP_COMMIT_RESULT_BYTES = 16 << 20
 """Maximum total size of the results of a group commit."""
-SLOW_SECONDS = 0.05
+SLOW_QUERY_THRESHOLD_SECONDS = 0.05
 """Run time after which a query counts as slow. It is then interrupted and run again where it delays no other query.
 
 This applies to a query on the event loop, on the connection that is reserved for fast reads, or in a group commit.
 """
-HANDOFF_SECONDS = 0.003
+WORKER_THREAD_BLOCKING_WAIT_SECONDS = 0.003
 """Time that the event loop blocks while it waits for a worker thread's result, before it handles other events."""
 READ_CONNECTIONS = 4
 """Number of slow reads that a primary or replica runs at a time. One more connection is reserved for fast reads."""
-ISOLATED_READERS = 2
+MAX_READER_PROCESSES = 2
 """Number of child processes in which a primary or replica runs the queries of read-only tokens."""
-CLOSE_DATABASE_SECONDS = 30.0
+DATABASE_CLOSE_TIMEOUT_SECONDS = 30.0
 """Time that the threads of a closing database have to stop."""
-IN_PROCESS_STALE_SECONDS = 2.0
+IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS = 2.0
 """Time without a heartbeat from a replica after which the clients on its node stop reading its file in-process."""
-IN_PROCESS_CONNECTIONS = 32
+MAX_IDLE_IN_PROCESS_CONNECTIONS = 32
 """Maximum number of idle SQLite connections that a client keeps to one replica's file for in-process reads."""
-IN_PROCESS_QUERY_SECONDS = 0.01
+IN_PROCESS_READ_TIMEOUT_SECONDS = 0.01
 """Run time after which a client interrupts an in-process read, and sends the query to the replica."""
-QUICK_READ_MS = 1.0
+FAST_READ_THRESHOLD_MS = 1.0
 """Run time below which a statement counts as fast. It may then run inline, in-process or over a blocking socket."""
-BLOCKING_READ_SECONDS = 1.0
+BLOCKING_SOCKET_READ_TIMEOUT_SECONDS = 1.0
 """Time that a thread waits for a read on a blocking socket.
 
 The event loop, which can retry, then takes over the read.
 """
-BLOCKING_CONNECTIONS = 32
+MAX_IDLE_BLOCKING_SOCKETS = 32
 """Maximum number of idle blocking sockets that a client keeps to one actor."""
 READ_ATTEMPT_SECONDS = 5.0
 """Time without a response after which the client also sends a read to another replica or the primary."""
-ROUTE_WAIT_SECONDS = 1.0
+ROUTE_LOOKUP_TIMEOUT_SECONDS = 1.0
 """Time that the routing actor has to return a database's route. A client that needs it then asks the registry."""
-PRIMARY_MISSING_SECONDS = 2 * LEASE_SECONDS
+PRIMARY_UNRESPONSIVE_SECONDS = 2 * LEASE_SECONDS
 """Time without a response after which a primary is reported to the registry as missing."""
 SQL_CACHE_ENTRIES = 4096
 """Number of entries in a cache that is keyed by SQL."""
@@ -180,7 +180,7 @@ CURSOR_RETRY_SECONDS = 5.0
 """Time for which a client tries to reach the actor that holds its cursor. It then raises `CursorLost`."""
 MANY_CHUNK_BYTES = 16 << 20
 """Approximate size of the chunks in which `executemany` sends its parameters."""
-MANY_CHUNK_SECONDS = 0.25
+EXECUTEMANY_FLUSH_SECONDS = 0.25
 """Time after which `executemany` sends the parameters that a slow iterator has produced."""
 
 # Live queries
@@ -188,10 +188,10 @@ WATCHERS = 4096
 """Maximum number of live queries and change feed consumers that wait at one primary or replica."""
 HOST_WATCHERS = 32_768
 """Maximum number of live queries and change feed consumers that wait at all databases of one host."""
-WATCH_POLL_SECONDS = 3.0
+LIVE_QUERY_LONG_POLL_SECONDS = 3.0
 """Longest time that a primary or replica holds the long poll of a live query or change feed consumer.
 
-It is below `PRIMARY_MISSING_SECONDS`, so that the client does not report the actor as unresponsive.
+It is below `PRIMARY_UNRESPONSIVE_SECONDS`, so that the client does not report the actor as unresponsive.
 """
 WATCH_CPU_SHARE = 0.25
 """Share of one core that a primary, replica or host spends on rerunning live queries. Above it, updates come later."""
@@ -203,7 +203,7 @@ CALL_BYTES = 64 << 20
 """Maximum pickled size of a function for `call`, together with its arguments."""
 CALL_OUTPUT_BYTES = 64 << 10
 """Maximum size of the printed output of one call. Further output is discarded."""
-CALL_GROUP_WAIT_SECONDS = 1.0
+FUNCTION_GROUP_COMMIT_WAIT_SECONDS = 1.0
 """Time that finished `Database.call` functions wait for a slow function in the same group commit.
 
 The slow function is then run again in a transaction of its own.
@@ -222,7 +222,7 @@ FEED_TABLES = 256
 """Maximum number of tables in one database's change feed."""
 FEED_RECORD_BYTES = 256 << 10
 """Maximum size of one row of the change feed's table. A larger change is split over several rows."""
-FEED_TRIM_BYTES = 2 * FEED_RECORD_BYTES
+FEED_EXTRA_TRIM_BYTES_PER_WRITE = 2 * FEED_RECORD_BYTES
 """Bytes of old changes that one write may delete from the change feed, in addition to as many as it appends."""
 FEED_PAGE_BYTES = 4 * FEED_RECORD_BYTES
 """Approximate size of the rows that a consumer reads from the change feed in one query."""
@@ -234,24 +234,24 @@ VECTOR_DIMENSIONS = 4096
 """Maximum number of elements in the vectors of a vector index."""
 VECTOR_EXACT_ROWS = 10_000
 """Number of vectors from which `create_vector_index` trains an index. A smaller table is searched exactly."""
-VECTOR_TRAINED_DIMENSIONS = 8
+MIN_VECTOR_DIMENSIONS_FOR_TRAINING = 8
 """Minimum number of elements that vectors need for a trained, compressed index.
 
 Shorter vectors are always searched exactly.
 """
 VECTOR_CANDIDATES = 50_000
 """Number of candidates, or of rows that wait for indexing, above which a vector search is exact."""
-VECTOR_PENDING_ROWS = 256
+VECTOR_INDEX_UPDATE_THRESHOLD_ROWS = 256
 """Number of changed rows at which the primary updates a vector index. Until then, searches scan the changed rows."""
-VECTOR_STEP_ROWS = 4096
+VECTOR_BUILD_STEP_ROWS = 4096
 """Maximum number of vectors that one step of an index build adds."""
-VECTOR_STEP_BYTES = 6 << 20
+VECTOR_BUILD_STEP_BYTES = 6 << 20
 """Maximum size of the vectors that one step of an index build adds."""
-VECTOR_SAMPLE_ROWS = 25_000
+VECTOR_TRAINING_SAMPLE_ROWS = 25_000
 """Maximum number of vectors in the sample that trains a vector index."""
-VECTOR_SAMPLE_BYTES = 48 << 20
+VECTOR_TRAINING_SAMPLE_BYTES = 48 << 20
 """Maximum size of the sample that a client downloads to train a vector index."""
-VECTOR_BUCKETS = 1024
+MAX_VECTOR_INDEX_BUCKETS = 1024
 """Maximum number of buckets in a vector index."""
 
 # Import and export
@@ -259,31 +259,31 @@ TRANSFERS = 4
 """Maximum number of exports, and of imports, that one actor runs at a time. More raise `Overloaded`."""
 TRANSFER_BYTES = 64 << 30
 """Maximum size of an imported file."""
-TRANSFER_SECONDS = 3600.0
+IMPORT_EXPORT_TIMEOUT_SECONDS = 3600.0
 """Maximum time to apply an import or a restore, or to copy a database for an export."""
 TRANSFER_PART_BYTES = 1 << 20
 """Size of the parts in which a client uploads an import or downloads an export."""
-TRANSFER_PARTS = 4
+MAX_TRANSFER_PARTS_IN_FLIGHT = 4
 """Maximum number of parts of an import or export that a client has in flight."""
-TRANSFER_CALL_SECONDS = 30.0
+TRANSFER_PART_TIMEOUT_SECONDS = 30.0
 """Time that a client waits for the response to one part of an import or export."""
-TRANSFER_HOLD_SECONDS = 1.0
+TRANSFER_LONG_POLL_SECONDS = 1.0
 """Time for which a server holds a poll of an import or export that has made no progress."""
 TRANSFER_IDLE_SECONDS = 60.0
 """Time without client activity after which an import or export is aborted."""
-LOAD_COLUMNS = 2000
+MAX_TABLE_LOAD_COLUMNS = 2000
 """Maximum number of columns in a table that `Database.load` fills."""
-LOAD_CHUNK_BYTES = 512 << 10
+TABLE_LOAD_CHUNK_BYTES = 512 << 10
 """Approximate size of the Arrow data or text that `Database.load` converts at a time."""
-LOAD_CHUNK_VALUES = 100_000
+TABLE_LOAD_CHUNK_VALUES = 100_000
 """Maximum number of values that `Database.load` converts at a time, because each becomes a Python object."""
-WORKBOOK_TEXT_BYTES = 256 << 20
+MAX_EXCEL_SHARED_STRINGS_BYTES = 256 << 20
 """Maximum uncompressed size of the shared strings of an Excel workbook, which `Database.load` holds in memory."""
-WORKBOOK_EXPANSION = 250
+MAX_EXCEL_COMPRESSION_RATIO = 250
 """Maximum compression ratio of a part of an Excel workbook that is larger than 8 MiB."""
-STAGING_RETRY_SECONDS = 60.0
+DATASET_WRITE_RETRY_SECONDS = 60.0
 """Time for which `write_dataset` retries a step while the database is unavailable."""
-STAGING_IDLE_SECONDS = 48 * 3600.0
+STAGED_ROWS_EXPIRY_SECONDS = 48 * 3600.0
 """Time without a write after which the staged rows of an unfinished `write_dataset` call count as abandoned."""
 
 # HTTP
@@ -301,9 +301,9 @@ HTTP_HELD_BYTES = 1 << 30
 """Maximum size of the responses that clients have not read yet. Above it, the gateway refuses requests."""
 HTTP_STRANGERS = 32
 """Maximum number of distinct unknown tokens that wait for validation. Further requests get status 429."""
-HTTP_RATE_LIMITED_CLIENTS = 10_000
+MAX_RATE_LIMITER_CLIENTS = 10_000
 """Maximum number of clients whose request rates a gateway with a rate limit tracks."""
-HTTP_ROUTERS = 10_000
+MAX_GATEWAY_CACHED_ROUTERS = 10_000
 """Maximum number of databases whose routers a gateway caches. A router remembers which statements only read."""
 HTTP_SHUTDOWN_SECONDS = 30
 """Time that the requests in flight have to finish when a gateway stops."""
@@ -311,7 +311,7 @@ GATEWAY_DRAIN_SECONDS = 35.0
 """Time that a caller waits for a gateway to drain. It exceeds the time that the gateway's requests have."""
 HTTP_GRAPHQL_BYTES = 64 << 10
 """Maximum size of the body of a GraphQL request."""
-HTTP_STATS_ENTRIES = 4096
+MAX_GATEWAY_STATS_ENTRIES = 4096
 """Maximum number of entries in a gateway's query statistics. An entry covers one database, hour and statement."""
 HTTP_PAGE = 1000
 """Default page size when listing databases."""
@@ -345,10 +345,13 @@ TOKENS_SECONDS = 2.0
 """Time within which a gateway learns of a new or revoked token."""
 
 # Routing
-ROUTING_NEAR_MS = 5.0
+ROUTING_LATENCY_TIE_MS = 5.0
 """Difference between round-trip times below which routing treats two replicas as equally near."""
 ROUND_TRIP_SAMPLES = 8
-"""Number of recent round trips whose minimum is a peer's latency. They are at most `PEER_SILENCE_SECONDS` apart."""
+"""Number of recent round trips whose minimum is a peer's latency.
+
+They are at most `PEER_UNRESPONSIVE_SECONDS` apart.
+"""
 ROUTING_LAG_MS = 5000.0
 """Replication lag above which a replica receives no queries."""
 
@@ -359,12 +362,12 @@ QUARANTINE_BYTES = 1 << 30
 """Maximum size of the corrupt journal files that a follower keeps for inspection."""
 QUARANTINE_FILES = 256
 """Maximum number of the corrupt journal files that a follower keeps for inspection."""
-JOURNAL_ZERO_BYTES = 256 << 10
+JOURNAL_ZERO_FILL_AHEAD_BYTES = 256 << 10
 """Number of zero bytes that a follower writes ahead of its journal's end.
 
 An fsync after overwriting existing blocks takes half as long as an fsync after filling new blocks.
 """
-REJOIN_SECONDS = 5.0
+FOLLOWER_REJOIN_DELAY_SECONDS = 5.0
 """Time for which a follower must report that it lacks a database's log before the primary makes it rejoin."""
 FOLLOWER_GONE_SECONDS = 600.0
 """Time after which an unresponsive follower is replaced, if another follower is available."""
@@ -372,15 +375,15 @@ UNUSED_COPY_SECONDS = 3 * 24 * 3600.0
 """Time after which a node deletes a cached database file that has not been used."""
 MEMBERSHIP_CHECK_SECONDS = 600.0
 """Time without writes to a database's log after which a follower asks the registry whether it is still a member."""
-MEMBERSHIP_CHECK_DATABASES = 16
+DATABASES_PER_MEMBERSHIP_CHECK = 16
 """Maximum number of databases about which a follower asks in one request whether it is still a member."""
-FOLLOWER_REPLACEMENT_SECONDS = 600.0
+FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS = 600.0
 """Time that a request to replace a follower waits for the new follower to catch up."""
-MEMBER_LOOKUP_SECONDS = 2.0
+MEMBER_LOOKUP_DELAY_SECONDS = 2.0
 """Time without votes from a quorum after which a starting primary looks up the database's current members."""
 JOURNAL_INDEXED_SEGMENTS = 3
 """Number of its newest journal files whose chunks a follower indexes in memory. It scans older files on demand."""
-JOURNAL_DISCARD_SECONDS = 1.0
+JOURNAL_CLEANUP_INTERVAL_SECONDS = 1.0
 """Minimum interval at which a follower looks for journal files that it can delete."""
 JOURNAL_SPACE_CHECK_SECONDS = 1.0
 """Interval at which a follower with a full disk checks for free space."""
@@ -390,7 +393,7 @@ WAL_CHECKPOINT_BYTES = 4 << 20
 """Size of the write-ahead log above which a checkpoint is due."""
 CHECKPOINT_WAIT_SECONDS = 0.05
 """Time that a replica's checkpoint waits for readers that need the WAL. No entry becomes visible meanwhile."""
-REPLICA_WAL_BYTES = 4 << 30
+MAX_REPLICA_WAL_BYTES = 4 << 30
 """Size of a replica's WAL at which it rebuilds its database file, because readers keep the WAL from restarting."""
 WAL_PAUSE_BYTES = 64 << 20
 """Size of the primary's write-ahead log above which writes pause for a checkpoint."""
@@ -398,15 +401,15 @@ WAL_SNAPSHOT_BYTES = 1 << 30
 """Size that the write-ahead log may reach during an export, fork or verification before that operation is aborted."""
 DAMAGED_AGAIN_SECONDS = 3600.0
 """If a rebuilt database file is corrupt again within this time, raylite reports it instead of rebuilding it."""
-DIRECTORY_LOCK_SECONDS = 10.0
+DIRECTORY_LOCK_WAIT_SECONDS = 10.0
 """Time that a process waits for its predecessor to release the lock on a directory."""
 
 # Django's regular expressions
 PATTERN_SECONDS = 0.5
 """Time that one of Django's regular expressions may spend on one value."""
-PATTERN_CHARACTERS = 1000
+MAX_REGEX_CHARACTERS = 1000
 """Maximum length of one of Django's regular expressions."""
-PATTERN_DEPTH = 4
+MAX_REGEX_NESTING_DEPTH = 4
 """Maximum nesting of groups with repeat counts in a regular expression from Django. Compiling one has no time limit."""
 
 # Cold storage
@@ -414,48 +417,48 @@ COLD_SEGMENT_BYTES = 16 << 20
 """Amount of committed log data that triggers an upload to cold storage."""
 COLD_SEGMENT_SECONDS = 10.0
 """Time after which a committed write is uploaded to cold storage."""
-COLD_LOG_GAP_ATTEMPTS = 3
+MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP = 3
 """Number of consecutive uploads to cold storage that may find part of the log missing.
 
 The archive then restarts from a snapshot of the live database.
 """
-COLD_BACKLOG_COUNT_SECONDS = 1.0
+UPLOAD_BACKLOG_RECOUNT_SECONDS = 1.0
 """Interval at which a primary recounts the log data that awaits upload."""
-COLD_BLOCK_BYTES = 256 << 10
+COLD_COMPRESSION_BLOCK_BYTES = 256 << 10
 """Size of the log chunks that are compressed together in a segment. A block can always hold one chunk."""
-COLD_CHUNK_BYTES = 4 << 20
+COLD_SNAPSHOT_CHUNK_BYTES = 4 << 20
 """Size of the pages of a snapshot that are stored as one object."""
 COLD_WAITING_BYTES = 1 << 30
 """Upload backlog above which a database refuses writes with `Overloaded`."""
-COLD_LOG_MIN_BYTES = 16 << 20
+MIN_LOG_BYTES_BEFORE_SNAPSHOT = 16 << 20
 """Minimum size that the log must reach since the last snapshot before its size triggers a new snapshot.
 
 The minimum applies however small the database is.
 """
-COLD_LOG_SEGMENTS = 4096
+LOG_SEGMENTS_BEFORE_SNAPSHOT = 4096
 """Number of log segments that triggers a snapshot, however small they are. A restore needs one request per segment."""
-COLD_OBJECT_BYTES = 256 << 20
+MAX_COLD_OBJECT_BYTES = 256 << 20
 """Maximum size of an object that is read from cold storage into memory."""
-COLD_CALL_SECONDS = 60.0
+OBJECT_STORE_TIMEOUT_SECONDS = 60.0
 """Timeout of one call to the object store, including the store client's own retries."""
-COLD_CONFLICT_ATTEMPTS = 5
+PUT_CONFLICT_MAX_ATTEMPTS = 5
 """Maximum number of attempts of an object store PUT that conflicts with a concurrent request (HTTP 409)."""
-COLD_CONFLICT_SECONDS = 0.1
+PUT_CONFLICT_RETRY_SECONDS = 0.1
 """Longest pause before the first retry of an object store PUT that had a conflict.
 
 It doubles for each further retry.
 """
-COLD_HANGING_CALLS = 16
+MAX_HUNG_OBJECT_STORE_CALLS = 16
 """Maximum number of object store calls that have timed out but not returned. At this number, new calls are refused."""
-COLD_READS_AHEAD = 4
+RESTORE_PREFETCH_OBJECTS = 4
 """Number of objects that a restore downloads ahead."""
 COLD_RETRY_SECONDS = 1.0
 """Pause before the first retry of failed work on cold storage."""
 COLD_LONGEST_RETRY_SECONDS = 60.0
 """Longest pause between retries of failed work on cold storage."""
-COLD_CAUGHT_UP_SECONDS = 5.0
+COLD_CATCH_UP_FINAL_ROUND_SECONDS = 5.0
 """If a round of catching up from cold storage takes less time than this, the rest of the log comes from replication."""
-COLD_CHECK_SECONDS = 5.0
+COLD_ENTRY_VALIDATION_TIMEOUT_SECONDS = 5.0
 """Time that a starting replica waits for the primary to validate the log entries it loaded from cold storage."""
 DRILL_SECONDS = 86_400.0
 """Approximate interval between automatic test restores of an awake database."""
@@ -466,7 +469,7 @@ The entries are kept for at most twice this time.
 """
 COLD_SNAPSHOT_TIMEOUT_SECONDS = 6 * 3600.0
 """Time after which an unfinished snapshot or fork is abandoned."""
-COLD_GRACE_SECONDS = 24 * 3600.0
+UNREFERENCED_OBJECT_GRACE_SECONDS = 24 * 3600.0
 """Time for which an unreferenced object stays in cold storage, because its manifest may be about to be written."""
 COLD_RETENTION_SECONDS = 30 * 24 * 3600.0
 """Default retention of history for time travel. `raylite up --retention` changes it."""
@@ -475,20 +478,20 @@ FOLLOWER_CLOCK_SKEW_SECONDS = 1.0
 
 Beyond it, the primary takes the timestamps of its log entries from the followers' clocks.
 """
-RECOVERY_EPOCHS = 1 << 16
+RECOVERY_EPOCH_JUMP = 1 << 16
 """Number of epochs that a database skips when it is rebuilt from cold storage alone.
 
 The lost log may have used them.
 """
-SEED_SECONDS = 600.0
+UNUSED_FORK_FILE_EXPIRY_SECONDS = 600.0
 """Time after which a database file that was cloned for a fork is deleted, unless the fork's primary has opened it."""
-RECOVERY_SECONDS = 3600.0
+RECOVERY_TIMEOUT_SECONDS = 3600.0
 """Time that a recovery waits for the catalogue, and for the recovery point of each database in it."""
 COLD_CLOCK_SKEW_SECONDS = 3600.0
 """Maximum difference between the object store's clock and the local one. Beyond it, nothing is deleted."""
-COLD_LEFTOVER_SECONDS = 3600.0
+COLD_TEMP_FILE_EXPIRY_SECONDS = 3600.0
 """Age at which an unfinished temporary file of cold storage counts as abandoned."""
-COLD_FLUSH_SECONDS = 60.0
+COLD_FLUSH_TIMEOUT_SECONDS = 60.0
 """Time that a caller waits for a database to upload all its committed entries to cold storage."""
 COLD_SNAPSHOT_CHECK_SECONDS = 60.0
 """Minimum interval at which a primary checks whether a snapshot is due."""
@@ -498,13 +501,13 @@ COLD_CACHE_BYTES = 10 << 30
 """Maximum size of a node's cache of past database states."""
 
 # Monitoring and cancellation
-CANCELLED_QUERIES = 1000
+MAX_KEPT_CANCELLED_QUERY_IDS = 1000
 """Number of recently cancelled queries that a process remembers, in case they arrive there later."""
 LONG_QUERY_SECONDS = 1.0
 """Run time after which a query is cancelled if its Python caller was interrupted or its HTTP client disconnected."""
-STATS_STATEMENTS = 1000
+MAX_STATEMENTS_IN_STATS = 1000
 """Maximum number of distinct statements for which a primary or replica keeps statistics."""
-STATS_SQL_CHARACTERS = 1000
+MAX_SQL_CHARACTERS_IN_STATS = 1000
 """Length to which the SQL in query statistics is truncated."""
 METRICS_SECONDS = 5.0
 """Interval at which actors report metrics and log changes of state."""
@@ -512,41 +515,41 @@ LOG_BYTES = 16 << 20
 """Size at which a node's log file is rotated. One older file is kept."""
 
 # Connections
-FRAME_BYTES = (1 << 20) + CHUNK_BYTES + APPEND_BYTES + RESULT_BYTES
+MAX_FRAME_BYTES = (1 << 20) + MAX_LOG_CHUNK_BYTES + MAX_APPEND_MESSAGE_BYTES + MAX_RESULT_BYTES_SETTING
 """Maximum size of one frame on a connection between processes."""
 HANDSHAKE_FRAME_BYTES = 4096
 """Maximum size of a frame before both sides of a connection are authenticated."""
-HELLO_SECONDS = 5.0
+HANDSHAKE_TIMEOUT_SECONDS = 5.0
 """Time that a new connection has to complete its handshake."""
-WAITING_HELLOS = 128
+MAX_PENDING_HANDSHAKES = 128
 """Maximum number of a server's connections that are still in the handshake. Further ones are closed at once."""
-CONNECTION_REQUESTS = 8192
+MAX_REQUESTS_PER_CONNECTION = 8192
 """Maximum number of requests in flight in one direction of a connection."""
 WRITE_BUFFER_BYTES = 1 << 20
 """Size of a connection's write buffer above which `drain` waits and responses are held back."""
-OUTGOING_BYTES = FRAME_BYTES
+MAX_UNSENT_BYTES_PER_CONNECTION = MAX_FRAME_BYTES
 """Size of a connection's unsent data above which it accepts no new request."""
-CLOSE_SECONDS = 1.0
+CONNECTION_CLOSE_TIMEOUT_SECONDS = 1.0
 """Time that a closed connection has to send the data in its buffer."""
-LOOKUP_RETRY_SECONDS = 0.1
+ACTOR_LOOKUP_RETRY_SECONDS = 0.1
 """Interval at which a lookup of an actor is repeated. Earlier attempts stay in flight."""
-SPARE_PROCESS_SECONDS = 1.0
+SPARE_WORKER_REQUEST_INTERVAL_SECONDS = 1.0
 """Minimum interval at which the actors of a node ask Ray for a spare worker process."""
 PRIMARY_OPEN_WAIT_SECONDS = 1.0
 """Time that a query waits for a primary that is about to open."""
 TCP_TIMEOUT_SECONDS = 30
 """Time without a TCP acknowledgement from the other machine after which a connection is closed."""
-CONNECT_SECONDS = 3.0
+CONNECT_TIMEOUT_SECONDS = 3.0
 """Time to find an actor's network address, or to connect to it."""
-CALL_SECONDS = 10.0
+ACTOR_CALL_TIMEOUT_SECONDS = 10.0
 """Default timeout of a control call to an actor."""
-STATUS_SECONDS = 5.0
+STATUS_TIMEOUT_SECONDS = 5.0
 """Time that an actor has to report its status or metrics."""
-BOOTSTRAP_SECONDS = 300.0
+BOOTSTRAP_WAIT_SECONDS = 300.0
 """Time that a process waits while another process bootstraps the system."""
-START_SECONDS = 60.0
+ACTOR_START_TIMEOUT_SECONDS = 60.0
 """Time within which an actor is expected to be up."""
-PROCESS_START_SECONDS = 300.0
+PROCESS_START_TIMEOUT_SECONDS = 300.0
 """Time that a Ray node, or an actor's process, has to start on a busy machine."""
 CATALOGUE_PAGE_ROWS = 10_000
 """Number of databases that the registry reads from its catalogue in one query."""
@@ -562,69 +565,69 @@ DATABASES_PER_AUDIT_REQUEST = 10_000
 """Maximum number of databases that one audit request asks a follower about."""
 MIN_AWAKE_SECONDS = 5.0
 """Minimum time for which a database stays awake after a wake."""
-REPAIR_AWAKE_SECONDS = 60.0
+REHIBERNATE_AFTER_REPAIR_SECONDS = 60.0
 """Time for which the registry tries to hibernate a database again after it has woken the database for a repair."""
-REPAIR_WAKES_PER_NODE = 4
+MAX_WAKES_FOR_REPAIR_PER_NODE = 4
 """Maximum number of hibernating databases per node that the registry wakes at a time to repair their followers."""
-QUIESCE_SECONDS = 30.0
+QUIESCE_TIMEOUT_SECONDS = 30.0
 """Time that a quiescing primary has to commit and upload its last writes. Otherwise it resumes serving."""
 LAST_UPLOAD_SECONDS = 30.0
 """Time that a deleted database has to upload its last writes, which `raylite undelete` restores."""
-QUIESCED_RESTART_SECONDS = 30.0
+RESTART_AFTER_QUIESCE_SECONDS = 30.0
 """Time after which a primary that has quiesced and released its lease restarts, unless it has been stopped."""
 
 # Ray's head node
 HEAD_RECONNECT_SECONDS = 86_400
 """Time for which the Ray nodes that raylite starts, and the programs that it connects, outlive Ray's head node."""
-HEAD_SLOW_SECONDS = 0.5
+RAY_HEAD_SLOW_THRESHOLD_SECONDS = 0.5
 """Time that a request to Ray's head node may wait before the process probes the head.
 
 The head counts as slow if the probe also waits this long.
 """
-HEAD_DOWN_SECONDS = 10.0
+RAY_HEAD_DOWN_THRESHOLD_SECONDS = 10.0
 """Time without a response to a probe after which new requests to Ray's head node fail at once, until it responds."""
-KEPT_RESTARTS = 100
+MAX_RESTART_HISTORY_ENTRIES = 100
 """Maximum number of actor restarts that the cluster remembers for `raylite status`."""
 RESTART_HISTORY_SECONDS = 86_400.0
 """Age after which `raylite status` no longer shows a restart."""
 
 # Supervision
-DATABASES_PER_SILENCE_REPORT = 1000
+MAX_UNRESPONSIVE_PRIMARIES_PER_REPORT = 1000
 """Maximum number of databases in one of a follower's reports to the registry about unresponsive primaries."""
-FINAL_DROP_SECONDS = 30.0
+REPEAT_DATABASE_DROP_DELAY_SECONDS = 30.0
 """Delay after a database's deletion before its followers are told again to drop its log.
 
 By then, none of the database's actors can still be starting.
 """
 CONCURRENT_PRIMARY_REPLACEMENTS = 16
 """Maximum number of unresponsive primaries from one report that the registry checks or replaces at a time."""
-NODE_SCAN_SECONDS = 20.0
+NODE_DISK_SCAN_TIMEOUT_SECONDS = 20.0
 """Time that a node has to report what is on its disk. Otherwise it counts as absent."""
 REGISTRY_WAIT_SECONDS = 1.0
 """Time that a call waits for the registry before the caller checks whether the registry is alive."""
 LIVENESS_CHECK_SECONDS = 2.0
 """Time that an actor has to respond to a liveness check. A registry that does not, and holds no lease, may be hung."""
-SPARE_FOLLOWER_SECONDS = 60.0
+EXTRA_FOLLOWER_START_DELAY_SECONDS = 60.0
 """Time with fewer than five followers on live nodes after which more followers are started for new databases."""
 CONCURRENT_RECONCILIATIONS = 16
 """Maximum number of databases that the registry reconciles in the background, or recovers, at a time."""
-PERIODIC_CHECK_SECONDS = 3.0
+REGISTRY_MAINTENANCE_INTERVAL_SECONDS = 3.0
 """Interval at which the registry checks for new nodes, and that the routing actor has the routing table."""
 HEALTH_POLL_SECONDS = 2.0
 """Approximate interval at which the routing actor polls each primary and replica."""
-HEALTH_PAUSE_SECONDS = 0.02
+HEALTH_POLL_PAUSE_PER_ACTOR_SECONDS = 0.02
 """Time added to the routing actor's health poll interval for each polled actor, so that the polling load is bounded."""
 CONCURRENT_HEALTH_POLLS = 16
 """Number of databases that the routing actor polls at a time, so that unresponsive ones do not delay the others."""
-HEALTH_SAMPLES = 32
+MAX_COMMIT_HISTORY_SAMPLES = 32
 """Maximum number of a primary's bookmarks that the routing actor keeps to estimate the lag of replicas."""
-MISSED_HEALTH_POLLS = 3
+MAX_MISSED_HEALTH_POLLS = 3
 """Number of consecutive polls without a response after which a replica is reported to the registry."""
 
 # Draining
 DRAIN_CHECK_SECONDS = 1.0
 """Interval at which the registry checks for Ray's drain notices, and for the progress of a drain."""
-DRAINED_CHECK_SECONDS = 10.0
+DRAINED_NODE_RECHECK_SECONDS = 10.0
 """Interval at which the registry verifies that the drained nodes still run none of raylite's actors."""
 DRAIN_TRANSACTION_SECONDS = 10.0
 """Time that open transactions and cursors have to finish before their primary leaves a draining node."""
@@ -633,24 +636,24 @@ DRAIN_PREFETCH_SECONDS = 3600.0
 DRAIN_WAIT_SECONDS = 600.0
 """Default time that `raylite drain` waits. The drain continues afterwards."""
 
-FAN_OUT_DATABASES = 16
+DEFAULT_FAN_OUT_CONCURRENCY = 16
 """Default number of databases that an operation on many databases, such as `query_all`, works on at a time.
 
 The number is high enough to hide round trips, and low enough to leave capacity for other clients.
 """
-FAN_OUT_MAX_DATABASES = 256
+MAX_FAN_OUT_CONCURRENCY = 256
 """Maximum number of databases that an operation on many databases, such as `query_all`, works on at a time.
 
 Each of these databases must be running, so the number is below a shared host's capacity.
 """
 
-assert LEASE_DRIFT_SECONDS < LEASE_SECONDS / 2
+assert LEASE_CLOCK_DRIFT_SECONDS < LEASE_SECONDS / 2
 assert HEARTBEAT_SECONDS * 4 < LEASE_SECONDS
-assert CHUNK_BYTES <= APPEND_BYTES <= PEER_INFLIGHT_BYTES <= LOG_WINDOW_BYTES
-assert READ_BYTES >= CHUNK_BYTES
+assert MAX_LOG_CHUNK_BYTES <= MAX_APPEND_MESSAGE_BYTES <= PEER_INFLIGHT_BYTES <= IN_MEMORY_LOG_BYTES
+assert FOLLOWER_LOG_READ_BYTES >= MAX_LOG_CHUNK_BYTES
 assert BOOKMARK_WAIT_SECONDS < CONFIRM_SECONDS
 assert WAL_CHECKPOINT_BYTES < WAL_PAUSE_BYTES < WAL_SNAPSHOT_BYTES
-assert UNCOMMITTED_ENTRIES < CONNECTION_REQUESTS
-assert WRITE_BUFFER_BYTES <= PEER_INFLIGHT_BYTES <= OUTGOING_BYTES
-assert COLD_BLOCK_BYTES + CHUNK_BYTES < COLD_SEGMENT_BYTES < COLD_WAITING_BYTES
-assert COLD_SNAPSHOT_TIMEOUT_SECONDS * 2 < COLD_GRACE_SECONDS <= COLD_RETENTION_SECONDS
+assert MAX_UNCOMMITTED_CHUNKS < MAX_REQUESTS_PER_CONNECTION
+assert WRITE_BUFFER_BYTES <= PEER_INFLIGHT_BYTES <= MAX_UNSENT_BYTES_PER_CONNECTION
+assert COLD_COMPRESSION_BLOCK_BYTES + MAX_LOG_CHUNK_BYTES < COLD_SEGMENT_BYTES < COLD_WAITING_BYTES
+assert COLD_SNAPSHOT_TIMEOUT_SECONDS * 2 < UNREFERENCED_OBJECT_GRACE_SECONDS <= COLD_RETENTION_SECONDS

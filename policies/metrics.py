@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 class MetricInfo(NamedTuple):
     """Which actors report a metric, and what it measures."""
 
-    roles: str
-    meaning: str
+    reporting_roles: str
+    description: str
 
 
-HOST_DATABASE_LABEL: Final = "_hosted"
+DATABASE_LABEL_OF_HOST_METRICS: Final = "_hosted"
 """The `database` label of a host's metrics. No user's database can have this name."""
 
 _QUERY_SERVING_ROLES: Final = "primary, replica, host"

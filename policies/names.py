@@ -11,13 +11,13 @@ import re
 from raylite.policies.errors import InvalidName
 from raylite.policies.errors.name_rules import broken_rule
 
-REGION_CHARACTERS = 63
+MAX_REGION_NAME_CHARACTERS = 63
 """The maximum length of a region's name, which is Ray's limit for the value of a node label."""
 
 _REGION_NAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 
 
-def database_name(text: str) -> str:
+def checked_database_name(text: str) -> str:
     """Return `text` if it is a valid name for a user's database. Otherwise raise `InvalidName`."""
     if rule := broken_rule(text):
         raise InvalidName(text[:80], rule)
@@ -26,8 +26,8 @@ def database_name(text: str) -> str:
 
 def checked_region_name(text: str) -> str:
     """Return `text` if it is a valid region name by the rule for Ray's node labels. Otherwise raise `InvalidName`."""
-    if not 0 < len(text) <= REGION_CHARACTERS:
-        raise InvalidName(text[:80], f"a region name must have 1 to {REGION_CHARACTERS} characters")
+    if not 0 < len(text) <= MAX_REGION_NAME_CHARACTERS:
+        raise InvalidName(text[:80], f"a region name must have 1 to {MAX_REGION_NAME_CHARACTERS} characters")
     if _REGION_NAME_PATTERN.fullmatch(text) is None:
         rule = (
             "a region name can contain only ASCII letters, digits, '-', '_' and '.', "

@@ -8,7 +8,7 @@ from typing import Final
 from raylite.policies.errors import ParameterError
 
 ANY_PORT: Final = "any"
-MIN_PORT_COUNT: Final = 8
+MIN_PORTS_IN_RANGE: Final = 8
 """The minimum size of a port range: enough for five followers, the registry, a primary and a replica on one node."""
 _VALID_PORTS: Final = range(1024, 65_536)
 _PORT_RANGE_PATTERN: Final = re.compile(r"([0-9]{1,5})-([0-9]{1,5})")
@@ -20,11 +20,11 @@ def parse_port_range(value: object) -> range | None:
         return None
     if isinstance(value, str) and (match := _PORT_RANGE_PATTERN.fullmatch(value)):
         first, last = int(match[1]), int(match[2])
-        if first in _VALID_PORTS and last in _VALID_PORTS and last - first + 1 >= MIN_PORT_COUNT:
+        if first in _VALID_PORTS and last in _VALID_PORTS and last - first + 1 >= MIN_PORTS_IN_RANGE:
             return range(first, last + 1)
     raise ParameterError(
         f"{value!r} is not a valid value for actor_ports",
-        f"Use `{ANY_PORT}`, or a range of at least {MIN_PORT_COUNT} ports "
+        f"Use `{ANY_PORT}`, or a range of at least {MIN_PORTS_IN_RANGE} ports "
         f"from {_VALID_PORTS[0]} to {_VALID_PORTS[-1]}, "
         "such as 9000-9099.",
     )

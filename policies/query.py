@@ -14,15 +14,15 @@ from raylite.policies import errors
 if TYPE_CHECKING:
     Value = None | int | float | str | bytes
 else:
-    Value = Any  # msgspec cannot decode a union of str and bytes, so `check_values` checks the types.
+    Value = Any  # msgspec cannot decode a union of str and bytes, so `check_value_types` checks the types.
 
 
-_VALUES: Final = frozenset({type(None), bool, int, float, str, bytes})
+_SQLITE_VALUE_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
-def check_values(rows: Iterable[Iterable[object]]) -> None:
+def check_value_types(rows: Iterable[Iterable[object]]) -> None:
     """Raise TypeError if a value has a type that SQLite does not support."""
-    if not _VALUES.issuperset(map(type, chain.from_iterable(rows))):
+    if not _SQLITE_VALUE_TYPES.issuperset(map(type, chain.from_iterable(rows))):
         raise TypeError("a value has a type that SQLite does not support")
 
 
@@ -55,7 +55,7 @@ class Dialect(enum.StrEnum):
     D1 = "d1"
 
 
-class OwnSql(str):
+class InternalSqlText(str):
     """SQL that raylite wrote for its own use, such as a listing of the schema. Pass it wherever SQL is accepted.
 
     The user cannot make its result smaller, so lower settings of `result_rows` and `result_bytes` do not apply to it.
@@ -71,7 +71,7 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
         rows: For MANY, the parameters of each run.
         batch_bytes: For RUN, the size after which the rest of a read's rows go to a cursor. 0 asks for all rows.
         raw_text: Return each TEXT value with one character for each of its bytes, which need not be valid UTF-8.
-        is_own: See `OwnSql`.
+        is_own: See `InternalSqlText`.
         tables: For RUN, tables whose rows follow those of the SELECT, from the same state. An empty row precedes
             each table. Unlike the parts of a compound SELECT, the tables can have any numbers of columns.
     """
@@ -216,16 +216,16 @@ NEEDS_WRITER: Final = Failure("NeedsWriter", ())
 Nothing was applied, and the client resends the query as a write.
 """
 
-KEY_BYTES: Final = 16
+IDEMPOTENCY_KEY_BYTES: Final = 16
 """The size of a write's idempotency key."""
 
 
-def to_failure(error: errors.Error, bookmark: str = "") -> Failure:
+def error_to_failure(error: errors.Error, bookmark: str = "") -> Failure:
     """Return an error in its wire form. `bookmark` names the newest entry that the query may have seen, or is ""."""
     return Failure(*errors.encode(error), bookmark)
 
 
-def from_failure(failure: Failure) -> errors.Error:
+def error_from_failure(failure: Failure) -> errors.Error:
     """Return the error that a `Failure` carries, or a plain `Error` with all fields if they do not fit its class."""
     try:
         return errors.decode(failure.error, failure.fields)

@@ -21,7 +21,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
     """The followers that vote on a database's log: the current set and, during a membership change, the new set."""
 
     current: tuple[Member, ...]
-    following: tuple[Member, ...] = ()
+    incoming: tuple[Member, ...] = ()
 
     @property
     def voting_sets(self) -> tuple[tuple[Member, ...], ...]:
@@ -29,12 +29,12 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
 
         A quorum needs a majority of each.
         """
-        return (self.current, self.following) if self.following else (self.current,)
+        return (self.current, self.incoming) if self.incoming else (self.current,)
 
     @property
     def all_members(self) -> tuple[Member, ...]:
         """The followers of the current set and then those of any new set, without duplicates."""
-        return tuple(dict.fromkeys((*self.current, *self.following)))
+        return tuple(dict.fromkeys((*self.current, *self.incoming)))
 
 
 def majority(size: int) -> int:

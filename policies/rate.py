@@ -7,7 +7,7 @@ from collections import OrderedDict
 BURST_SECONDS = 1.0
 """An idle client may send a burst of as many requests as its rate allows in this time."""
 
-_ROUNDING_SECONDS = 1e-6
+_ROUNDING_TOLERANCE_SECONDS = 1e-6
 """A bound on the floating-point error of adding a short interval to a large clock value."""
 
 
@@ -15,16 +15,16 @@ class RateLimiter:
     """Allows each client `rate` requests per second. It tracks only the `max_clients` most recent clients."""
 
     def __init__(self, rate: float, max_clients: int) -> None:
-        self._interval_seconds, self._max_clients = 1 / rate, max_clients
-        self._burst_seconds = max(BURST_SECONDS, self._interval_seconds)
+        self._seconds_per_request, self._max_clients = 1 / rate, max_clients
+        self._burst_seconds = max(BURST_SECONDS, self._seconds_per_request)
         self._quota_used_until: OrderedDict[str, float] = OrderedDict()
 
     def try_acquire(self, caller: str, now: float) -> float:
         """Admit a request and return 0.0, or return the seconds that the client must wait."""
         until = max(now, self._quota_used_until.pop(caller, now))
-        wait = until + self._interval_seconds - now - self._burst_seconds
-        wait = wait if wait > _ROUNDING_SECONDS else 0.0
-        self._quota_used_until[caller] = until + self._interval_seconds if wait <= 0 else until
+        wait = until + self._seconds_per_request - now - self._burst_seconds
+        wait = wait if wait > _ROUNDING_TOLERANCE_SECONDS else 0.0
+        self._quota_used_until[caller] = until + self._seconds_per_request if wait <= 0 else until
         if len(self._quota_used_until) > self._max_clients:
             self._quota_used_until.popitem(last=False)
         return max(0.0, wait)

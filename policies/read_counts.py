@@ -8,7 +8,7 @@ import msgspec
 
 from raylite.policies.status import StatementTotals
 
-REPORT_SECONDS: Final = 0.25
+MIN_REPORT_INTERVAL_SECONDS: Final = 0.25
 """Minimum time between a client's reports to a replica about the reads that it ran directly on the replica's file.
 
 It is short compared with the refresh interval of `raylite top`.
@@ -17,19 +17,20 @@ MAX_STATEMENTS_PER_REPORT: Final = 256
 """Maximum number of distinct statements in a client's report of read statistics. Others count only in the totals."""
 OVERFLOW_STATEMENTS_KEY: Final = ""
 """The key under which a report counts the statements that exceed `MAX_STATEMENTS_PER_REPORT`."""
-FIRST_BUCKET_EXPONENT: Final = -12
+FIRST_LATENCY_BUCKET_EXPONENT: Final = -12
 """The first bucket of the latency histogram ends at 2 to this power, in seconds."""
 
 
-class ReadCounts(msgspec.Struct):
+class InProcessReadCounts(msgspec.Struct):
     """Statistics of the reads that a client has run directly on a replica's file since it last reported them.
 
     Attributes:
         queries: The number of queries. A batch is one query.
-        statements: The statistics of each SQL text.
-        slow: The number of queries beyond the histogram's first bucket, by the binary exponent of their duration.
+        totals_by_sql: The statistics of each SQL text.
+        slow_queries_by_bucket: The number of queries beyond the histogram's first bucket, by the binary exponent of
+            their duration.
     """
 
     queries: int = 0
-    statements: dict[str, StatementTotals] = {}
-    slow: dict[int, int] = {}
+    totals_by_sql: dict[str, StatementTotals] = {}
+    slow_queries_by_bucket: dict[int, int] = {}

@@ -7,7 +7,7 @@ import msgspec
 from raylite.policies.quorum import Member
 
 
-class Rebuilt(msgspec.Struct, frozen=True):
+class RecoveryPoint(msgspec.Struct, frozen=True):
     """The point up to which a database is rebuilt from cold storage.
 
     Writes that were acknowledged after `bookmark` are lost.
@@ -37,16 +37,17 @@ class RebuiltDatabase(msgspec.Struct, frozen=True):
 
     name: str
     database_id: str
-    rebuilt: Rebuilt
+    rebuilt: RecoveryPoint
 
 
-class Recovery(msgspec.Struct, frozen=True):
+class RecoveryReport(msgspec.Struct, frozen=True):
     """The report of rebuilding a whole system from cold storage.
 
     Attributes:
         databases: The rebuilt databases: first the catalogue, and then the others by name.
-        known: The ids of the catalogue, of its databases, and of the deleted databases that it still lists.
+        known_database_ids: The ids of the catalogue, of its databases, and of the deleted databases that it still
+            lists.
     """
 
     databases: tuple[RebuiltDatabase, ...]
-    known: tuple[str, ...]
+    known_database_ids: tuple[str, ...]

@@ -32,13 +32,23 @@ BUILT_IN_REGIONS: Mapping[str, Coordinates] = {
     "afr": (-26.20, 28.05),  # Johannesburg
     "me": (25.20, 55.27),  # Dubai
 }
-DEFAULT = ("enam", "weur", "apac")
+DEFAULT_REGIONS = ("enam", "weur", "apac")
 """The regions that raylite simulates on a single node if the user names no regions."""
 
 # Round trips in ms between the cities above, rounded to ten. They reflect real cables rather than the speed of light.
 # They make `--wan` realistic, and no safety property depends on them.
-_ROUND_TRIP_REGIONS: tuple[str, ...] = ("wnam", "enam", "sam", "weur", "eeur", "apac", "oc", "afr", "me")
-_ROUND_TRIP_ROWS: tuple[tuple[int, ...], ...] = (
+_ROUND_TRIP_TABLE_REGIONS: tuple[str, ...] = (
+    "wnam",
+    "enam",
+    "sam",
+    "weur",
+    "eeur",
+    "apac",
+    "oc",
+    "afr",
+    "me",
+)
+_ROUND_TRIP_TABLE_MS: tuple[tuple[int, ...], ...] = (
     (),
     (60,),
     (170, 110),
@@ -51,13 +61,13 @@ _ROUND_TRIP_ROWS: tuple[tuple[int, ...], ...] = (
 )
 _ROUND_TRIPS_MS: Mapping[frozenset[str], float] = {
     frozenset((a, b)): float(ms)
-    for a, row in zip(_ROUND_TRIP_REGIONS, _ROUND_TRIP_ROWS, strict=True)
-    for b, ms in zip(_ROUND_TRIP_REGIONS, row, strict=False)
+    for a, row in zip(_ROUND_TRIP_TABLE_REGIONS, _ROUND_TRIP_TABLE_MS, strict=True)
+    for b, ms in zip(_ROUND_TRIP_TABLE_REGIONS, row, strict=False)
 }
 
 EARTH_RADIUS_KM = 6371.0
 BASE_ROUND_TRIP_MS = 2.0
-MS_PER_KM = 0.0145
+ROUND_TRIP_MS_PER_KM = 0.0145
 """Round-trip time per kilometre. Light in fibre needs 0.01 ms, and cables are 1.45 times the direct distance."""
 
 
@@ -90,14 +100,14 @@ class Regions(msgspec.Struct, frozen=True):
     def round_trip_ms(self, a: str, b: str) -> float | None:
         """Return the typical round-trip time between regions: 0 if they are equal, or None if one has no coordinates.
 
-        A table has the times between built-in regions. For others, the time is `BASE_ROUND_TRIP_MS` plus `MS_PER_KM`
-        for each kilometre.
+        A table has the times between built-in regions. For others, the time is `BASE_ROUND_TRIP_MS` plus
+        `ROUND_TRIP_MS_PER_KM` for each kilometre.
         """
         typical = _ROUND_TRIPS_MS.get(frozenset((a, b)))
         if typical is not None and a not in self.own and b not in self.own:
             return typical
         distance = self.distance_km(a, b)
-        return BASE_ROUND_TRIP_MS + MS_PER_KM * distance if distance else distance
+        return BASE_ROUND_TRIP_MS + ROUND_TRIP_MS_PER_KM * distance if distance else distance
 
     def nearest(self, region: str, among: Iterable[str]) -> str | None:
         """Return the region of `among` that is nearest to `region`, or None if no distance is known."""
@@ -105,7 +115,7 @@ class Regions(msgspec.Struct, frozen=True):
         return min(known)[1] if known else None
 
 
-def parse(regions: RegionSpec) -> tuple[tuple[str, ...], Regions]:
+def parse_regions(regions: RegionSpec) -> tuple[tuple[str, ...], Regions]:
     """Parse a user's regions. Return their names in order and without duplicates, and the given coordinates.
 
     Raises `InvalidName` for an invalid name, an empty list, or coordinates that are out of range.

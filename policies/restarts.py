@@ -29,7 +29,7 @@ _CAUSES_BY_RAY_REASON: Final = {
 }
 
 
-def cause_of_death(reason: str) -> RestartCause | None:
+def restart_cause_of_ray_death(reason: str) -> RestartCause | None:
     """Return the `RestartCause` for Ray's reason for an actor's death, or None if the actor must not be restarted.
 
     Such an actor was killed or left on purpose, or it could not be scheduled or constructed.
@@ -58,9 +58,9 @@ def recent_restarts(history: Iterable[Restart], now: float) -> tuple[Restart, ..
     return tuple(one for one in history if now - one.time <= limits.RESTART_HISTORY_SECONDS)
 
 
-def with_restart(history: Iterable[Restart], new: Restart) -> tuple[Restart, ...]:
+def history_with_restart(history: Iterable[Restart], new: Restart) -> tuple[Restart, ...]:
     """Add a restart to a history, newest first. An actor that keeps crashing takes only one entry."""
     kept = recent_restarts(history, new.time)
     same = [one for one in kept if (one.actor, one.cause) == (new.actor, new.cause)]
     merged = msgspec.structs.replace(new, count=new.count + sum(one.count for one in same))
-    return (merged, *(one for one in kept if one not in same))[: limits.KEPT_RESTARTS]
+    return (merged, *(one for one in kept if one not in same))[: limits.MAX_RESTART_HISTORY_ENTRIES]

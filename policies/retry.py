@@ -6,7 +6,7 @@ import enum
 from typing import Final
 
 
-class RetryEvent(enum.StrEnum):
+class AttemptEvent(enum.StrEnum):
     """An event in one of a client's attempts to send a write to the primary."""
 
     SENT = enum.auto()
@@ -19,7 +19,7 @@ class RetryEvent(enum.StrEnum):
     """The primary reported the outcome of the write itself: a result or an SQL error."""
 
 
-class RetryState(enum.StrEnum):
+class WriteAttemptState(enum.StrEnum):
     """What a client knows about whether its write was applied. A write has at most one attempt in flight."""
 
     NOT_APPLIED = enum.auto()
@@ -32,11 +32,11 @@ class RetryState(enum.StrEnum):
     """The client has received the write's result or SQL error."""
 
     @property
-    def is_uncertain(self) -> bool:
+    def is_outcome_unknown(self) -> bool:
         """Whether the write may or may not have been applied, which a client that gives up now must report."""
-        return self in (RetryState.IN_FLIGHT, RetryState.IN_DOUBT)
+        return self in (WriteAttemptState.IN_FLIGHT, WriteAttemptState.IN_DOUBT)
 
-    def after(self, event: RetryEvent) -> RetryState:
+    def next_state(self, event: AttemptEvent) -> WriteAttemptState:
         """Return the state of the write after this event.
 
         Raises:
@@ -49,12 +49,12 @@ class RetryState(enum.StrEnum):
 
 
 RETRY_TRANSITIONS: Final = {
-    (RetryState.NOT_APPLIED, RetryEvent.SENT): RetryState.IN_FLIGHT,
-    (RetryState.IN_FLIGHT, RetryEvent.REJECTED): RetryState.NOT_APPLIED,
-    (RetryState.IN_FLIGHT, RetryEvent.LOST): RetryState.IN_DOUBT,
-    (RetryState.IN_FLIGHT, RetryEvent.ANSWERED): RetryState.DONE,
-    (RetryState.IN_DOUBT, RetryEvent.SENT): RetryState.IN_DOUBT,
-    (RetryState.IN_DOUBT, RetryEvent.REJECTED): RetryState.IN_DOUBT,
-    (RetryState.IN_DOUBT, RetryEvent.LOST): RetryState.IN_DOUBT,
-    (RetryState.IN_DOUBT, RetryEvent.ANSWERED): RetryState.DONE,
+    (WriteAttemptState.NOT_APPLIED, AttemptEvent.SENT): WriteAttemptState.IN_FLIGHT,
+    (WriteAttemptState.IN_FLIGHT, AttemptEvent.REJECTED): WriteAttemptState.NOT_APPLIED,
+    (WriteAttemptState.IN_FLIGHT, AttemptEvent.LOST): WriteAttemptState.IN_DOUBT,
+    (WriteAttemptState.IN_FLIGHT, AttemptEvent.ANSWERED): WriteAttemptState.DONE,
+    (WriteAttemptState.IN_DOUBT, AttemptEvent.SENT): WriteAttemptState.IN_DOUBT,
+    (WriteAttemptState.IN_DOUBT, AttemptEvent.REJECTED): WriteAttemptState.IN_DOUBT,
+    (WriteAttemptState.IN_DOUBT, AttemptEvent.LOST): WriteAttemptState.IN_DOUBT,
+    (WriteAttemptState.IN_DOUBT, AttemptEvent.ANSWERED): WriteAttemptState.DONE,
 }

@@ -6,42 +6,43 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.catalogue import Placement, RouteEntry
-from raylite.policies.freshness import Health
+from raylite.policies.catalogue import ActorPlacement, RouteEntry
+from raylite.policies.freshness import ActorHealth
 
-CLIENT_ROUTES: Final = 10_000
+MAX_ROUTES_PER_CLIENT: Final = 10_000
 """Maximum number of databases whose routes one client caches and subscribes to."""
 
-_ALIVE_HEALTH: Final = Health()
-_NOT_SERVING_HEALTH: Final = Health(alive=False)
+_ALIVE_HEALTH: Final = ActorHealth()
+_NOT_SERVING_HEALTH: Final = ActorHealth(alive=False)
 
 
 class RouteChanges(msgspec.Struct, frozen=True):
     """The routing actor's response to a client's poll: the subscribed routes that changed since the last response.
 
     Attributes:
-        subscription: The subscription's id. A new id means an empty subscription, so the client subscribes again.
+        subscription_id: The subscription's id. A new id means an empty subscription, so the client subscribes again.
         version: The number of this response. The next poll acknowledges it.
-        policy: The pickled routing policy, b"" for the default, or None if the client already has it.
+        pickled_policy: The pickled routing policy, b"" for the default, or None if the client already has it.
         routes: Routes by database name. A database that is hibernating or deleted has None.
-        health: The health of the primaries and replicas in `routes`, by actor name.
-        silent_hosts: All hosts that do not respond. Their databases count as down, whatever `health` says.
+        health_by_actor: The health of the primaries and replicas in `routes`, by actor name.
+        unresponsive_hosts: All hosts that do not respond. Their databases count as down, whatever `health_by_actor`
+            says.
     """
 
-    subscription: str
+    subscription_id: str
     version: int
-    policy: bytes | None = None
+    pickled_policy: bytes | None = None
     routes: dict[str, RouteEntry | None] = {}
-    health: dict[str, Health] = {}
-    silent_hosts: frozenset[str] = frozenset()
+    health_by_actor: dict[str, ActorHealth] = {}
+    unresponsive_hosts: frozenset[str] = frozenset()
 
 
-def replicas_and_primary(route: RouteEntry) -> tuple[Placement, ...]:
+def replicas_and_primary(route: RouteEntry) -> tuple[ActorPlacement, ...]:
     """Return the locations of a database's replicas, followed by the location of its primary."""
     return (*route.replicas, route.primary)
 
 
-def assumed_health(route: RouteEntry, copy: Placement) -> Health:
+def assumed_health(route: RouteEntry, copy: ActorPlacement) -> ActorHealth:
     """Return the health to assume for a primary or replica whose health the routing actor has not reported yet.
 
     A replica in a shared host counts as down, so that it gets no reads until it is ready to serve them.

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import msgspec
 
-from raylite.policies.limits import ROUTING_LAG_MS, ROUTING_NEAR_MS
+from raylite.policies.limits import ROUTING_LAG_MS, ROUTING_LATENCY_TIE_MS
 from raylite.policies.regions import Regions
 
 
@@ -58,7 +58,10 @@ class Nearest:
     """
 
     def __init__(
-        self, regions: Regions | None = None, near_ms: float = ROUTING_NEAR_MS, lag_ms: float = ROUTING_LAG_MS
+        self,
+        regions: Regions | None = None,
+        near_ms: float = ROUTING_LATENCY_TIE_MS,
+        lag_ms: float = ROUTING_LAG_MS,
     ) -> None:
         self.regions = regions or Regions()
         self.near_ms, self.lag_ms = near_ms, lag_ms

@@ -31,7 +31,7 @@ class SessionState(msgspec.Struct, frozen=True):
     needs_primary: bool = False
     always_primary: bool = False
 
-    def advance(self, text: str) -> SessionState:
+    def advance_bookmark(self, text: str) -> SessionState:
         """Return the session's state after a response or error that carried this bookmark. "" changes nothing.
 
         Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
@@ -47,7 +47,7 @@ class SessionState(msgspec.Struct, frozen=True):
             seen, text = known, self.text
         return SessionState(seen, text, self.always_primary, self.always_primary)
 
-    def see(self, text: str) -> SessionState:
+    def require_bookmark(self, text: str) -> SessionState:
         """Return a session state whose next query must also see the write at this bookmark. `needs_primary` is kept.
 
         Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
@@ -57,7 +57,7 @@ class SessionState(msgspec.Struct, frozen=True):
         """
         if text == FIRST_PRIMARY:
             return msgspec.structs.replace(self, needs_primary=True)
-        return msgspec.structs.replace(self.advance(text), needs_primary=self.needs_primary)
+        return msgspec.structs.replace(self.advance_bookmark(text), needs_primary=self.needs_primary)
 
 
 PRIMARY_ONLY_STATE = SessionState(needs_primary=True, always_primary=True)

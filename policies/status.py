@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.system import database_of
+from raylite.policies.system import database_of_actor
 
-BLOCKED_STATE: Final = "blocked"
+PRIMARY_BLOCKED_STATE: Final = "blocked"
 """The status of a primary that refuses to serve because its followers lack a committed entry."""
 
 
@@ -55,7 +55,7 @@ class StatementTotals(msgspec.Struct):
 class QueryInFlight(msgspec.Struct, frozen=True):
     """A query that an actor has received and not yet answered. `number` is `Query.number`, and `seconds` is its age."""
 
-    number: int
+    query_id: int
     actor: str
     sql: str
     seconds: float
@@ -119,16 +119,18 @@ class ActorStatus(msgspec.Struct, frozen=True):
     confirm_lag_ms: float | None = None
 
 
-def with_current_lag(statuses: Iterable[ActorStatus]) -> tuple[ActorStatus, ...]:
+def with_zero_lag_if_caught_up(statuses: Iterable[ActorStatus]) -> tuple[ActorStatus, ...]:
     """Return the statuses with a lag of 0 for each replica that has reached its primary's bookmark.
 
     A replica knows only how late its newest entry was, and cannot know whether that entry is the primary's newest.
     """
     found = tuple(statuses)
-    newest = {database_of(one.actor): one.bookmark for one in found if one.role == "primary" and one.bookmark}
+    newest = {
+        database_of_actor(one.actor): one.bookmark for one in found if one.role == "primary" and one.bookmark
+    }
 
     def has_caught_up(one: ActorStatus) -> bool:
-        goal = newest.get(database_of(one.actor))
+        goal = newest.get(database_of_actor(one.actor))
         return one.role == "replica" and goal is not None and one.bookmark >= goal
 
     return tuple(
@@ -173,29 +175,29 @@ def _count_with_noun(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
-class Overview(msgspec.Struct, frozen=True):
+class SystemOverview(msgspec.Struct, frozen=True):
     """The registry's summary of a system: its actors, its fault tolerance and its drains.
 
     Attributes:
         actors: The names of all actors that should run. A host stands for its guests.
-        tolerated_nodes: The number of arbitrary nodes that can be lost without losing an acknowledged write or any
-            database's quorum.
-        asleep: The number of hibernating databases. Their members are taken from the catalogue.
-        crowded: Whether some database's followers share a node although less used nodes could replace them. See
-            `Registry.crowded`.
-        hosted: The number of awake databases whose primaries run in hosts.
+        tolerated_node_losses: The number of arbitrary nodes that can be lost without losing an acknowledged write or
+            any database's quorum.
+        hibernating_database_count: The number of hibernating databases. Their members are taken from the catalogue.
+        followers_share_nodes: Whether some database's followers share a node although less used nodes could replace
+            them. See `Registry.crowded`.
+        hosted_database_count: The number of awake databases whose primaries run in hosts.
         drains: The nodes that raylite is leaving.
     """
 
     actors: tuple[str, ...]
-    tolerated_nodes: int
-    asleep: int = 0
-    crowded: bool = False
-    hosted: int = 0
+    tolerated_node_losses: int
+    hibernating_database_count: int = 0
+    followers_share_nodes: bool = False
+    hosted_database_count: int = 0
     drains: tuple[DrainStatus, ...] = ()
 
 
-class FileCheck(msgspec.Struct, frozen=True):
+class DatabaseFileCheck(msgspec.Struct, frozen=True):
     """The result of an integrity check and a hash of a primary's or replica's database file, taken in one snapshot.
 
     Attributes:

@@ -10,15 +10,15 @@ from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import ParameterError
 from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import Rebuilt
+from raylite.policies.rebuilt import RecoveryPoint
 from raylite.policies.regions import Regions
-from raylite.policies.versions import DATA_FORMAT
+from raylite.policies.versions import DATA_FORMAT_VERSION
 
-RECORD_VERSION = DATA_FORMAT
+SYSTEM_RECORD_VERSION = DATA_FORMAT_VERSION
 _DAY_SECONDS = 24 * 3600.0
 NO_REGION = "local"
 """The region of nodes without a region label."""
-STORAGE_LABEL = "raylite.io/storage"
+STORAGE_NODE_LABEL = "raylite.io/storage"
 """The Ray node label that chooses (`true`) or excludes (`false`) a storage node."""
 
 
@@ -40,7 +40,7 @@ class Node(msgspec.Struct, frozen=True):
         region: The region label, or `NO_REGION`.
         zone: The zone within the region, or "".
         address: The node's IP address.
-        storage: The value of `STORAGE_LABEL`, or None without that label.
+        storage_label: The value of `STORAGE_NODE_LABEL`, or None without that label.
         head: Whether the node is Ray's head.
         spot: Whether the node is a spot instance.
         gpu: Whether the node has a GPU or another accelerator.
@@ -53,7 +53,7 @@ class Node(msgspec.Struct, frozen=True):
     region: str
     zone: str = ""
     address: str = ""
-    storage: bool | None = None
+    storage_label: bool | None = None
     head: bool = False
     spot: bool = False
     gpu: bool = False
@@ -69,19 +69,19 @@ class Node(msgspec.Struct, frozen=True):
         """
         if self.draining:
             return NodeSuitability.DRAINING
-        if self.storage is not None:
-            return NodeSuitability.GOOD if self.storage else NodeSuitability.EXCLUDED
+        if self.storage_label is not None:
+            return NodeSuitability.GOOD if self.storage_label else NodeSuitability.EXCLUDED
         if self.spot:
             return NodeSuitability.SPOT
         return NodeSuitability.GPU if self.gpu and not self.head else NodeSuitability.GOOD
 
 
-class FollowerSite(msgspec.Struct, frozen=True):
+class FollowerLocation(msgspec.Struct, frozen=True):
     """Where a follower actor runs.
 
     Attributes:
         zone: The zone within the region, or "".
-        suitability: The node's current suitability. Only `NodeSurveyor.sites_on_live_nodes` sets it.
+        suitability: The node's current suitability. Only `NodeSurveyor.follower_sites_on_live_nodes` sets it.
     """
 
     follower: str
@@ -91,12 +91,12 @@ class FollowerSite(msgspec.Struct, frozen=True):
     suitability: NodeSuitability = NodeSuitability.GOOD
 
 
-class NodeGoal(msgspec.Struct, frozen=True):
+class StorageNodeGoal(msgspec.Struct, frozen=True):
     """The number and kind of nodes on which a running system keeps followers. Losing a node does not change them.
 
     Attributes:
         count: The number of storage nodes to keep.
-        labelled: Whether a node has had `STORAGE_LABEL` set to `true`. Only such nodes are taken then.
+        labelled: Whether a node has had `STORAGE_NODE_LABEL` set to `true`. Only such nodes are taken then.
     """
 
     count: int = 0
@@ -118,7 +118,7 @@ class SystemRecord(msgspec.Struct, frozen=True):
     registry_id: str
     secret: str
     predecessor: str = ""
-    rebuilt: Rebuilt | None = None
+    rebuilt: RecoveryPoint | None = None
 
     def __repr__(self) -> str:
         return f"<record of system {self.system_id}>"  # without its secret
@@ -168,13 +168,13 @@ def checked_retention(days: float) -> float:
 
     Raises `ParameterError`.
     """
-    least, most = limits.COLD_GRACE_SECONDS / _DAY_SECONDS, 36_500
+    least, most = limits.UNREFERENCED_OBJECT_GRACE_SECONDS / _DAY_SECONDS, 36_500
     if days == 0 or least <= days <= most:
         return days * _DAY_SECONDS
     raise ParameterError(f"{days:g} is not a valid retention period", f"Use {least:g} to {most:,} days.")
 
 
-class RegistryPlan(msgspec.Struct, frozen=True):
+class RegistryStartArguments(msgspec.Struct, frozen=True):
     """The arguments with which the registry actor starts.
 
     Attributes:
@@ -186,9 +186,9 @@ class RegistryPlan(msgspec.Struct, frozen=True):
 
     record: SystemRecord
     members: Members
-    sites: tuple[FollowerSite, ...]
+    sites: tuple[FollowerLocation, ...]
     settings: Settings
-    goal: NodeGoal = NodeGoal()
+    goal: StorageNodeGoal = StorageNodeGoal()
     first_members: Members | None = None
     next_follower: int = 0
 
@@ -199,7 +199,8 @@ class PrimaryConfig(msgspec.Struct, frozen=True):
     Attributes:
         members: The followers to contact first.
         directory: The primary's directory, relative to its node's data directory.
-        lock_seconds: How long to wait for a predecessor on this node to release the directory, if longer than a lease.
+        directory_lock_wait_seconds: How long to wait for a predecessor on this node to release the directory, if longer
+            than a lease.
     """
 
     database_id: str
@@ -207,7 +208,7 @@ class PrimaryConfig(msgspec.Struct, frozen=True):
     members: Members
     region: str
     directory: str
-    lock_seconds: float = 0.0
+    directory_lock_wait_seconds: float = 0.0
 
 
 class ReplicaConfig(msgspec.Struct, frozen=True):
@@ -239,7 +240,7 @@ def primary_name(database: str) -> str:
     return f"primary:{database}"
 
 
-def database_of(actor: str) -> str:
+def database_of_actor(actor: str) -> str:
     """Return the database name in the actor name of a primary or replica. The registry's name is returned unchanged."""
     return actor.split(":")[1] if ":" in actor else actor
 
@@ -249,7 +250,7 @@ def replica_name(database: str, region: str) -> str:
     return f"replica:{database}:{region}"
 
 
-REGISTRY = "registry"
+REGISTRY_ACTOR_NAME = "registry"
 REGISTRY_DATABASE = "_registry"
-ROUTING = "routing"
-NAMESPACE = "raylite"
+ROUTING_ACTOR_NAME = "routing"
+RAY_NAMESPACE = "raylite"

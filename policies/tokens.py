@@ -16,11 +16,11 @@ import msgspec
 
 from raylite.policies.errors import ParameterError
 
-ID_BYTES: Final = 8
+TOKEN_ID_BYTES: Final = 8
 SECRET_BYTES: Final = 32
 
 _BEARER_TOKEN_PATTERN: Final = re.compile(
-    rf"raylite_([0-9a-f]{{{2 * ID_BYTES}}})_([0-9a-f]{{{2 * SECRET_BYTES}}})"
+    rf"raylite_([0-9a-f]{{{2 * TOKEN_ID_BYTES}}})_([0-9a-f]{{{2 * SECRET_BYTES}}})"
 )
 _TOKEN_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 
@@ -70,7 +70,7 @@ class Token(msgspec.Struct, frozen=True):
     created_us: int
     expires_us: int = 0
 
-    def accepts(self, secret: str, now_us: int) -> bool:
+    def accepts_secret(self, secret: str, now_us: int) -> bool:
         """Return whether the secret is correct and the token has not expired. The comparison takes constant time."""
         same = hmac.compare_digest(self.digest, secret_digest(secret))
         return same and not 0 < self.expires_us <= now_us

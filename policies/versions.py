@@ -6,31 +6,31 @@ from typing import Final
 
 from raylite.policies.errors import UnsupportedVersion
 
-RELEASE: Final = "0.3.0"
+RELEASE_VERSION: Final = "0.3.0"
 
-DATA_FORMAT: Final = 4
+DATA_FORMAT_VERSION: Final = 4
 """The format of a data directory and of cold storage (docs/internals/formats.md).
 
 Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.
 """
 
-PROTOCOL: Final = 7
+PROTOCOL_VERSION: Final = 7
 """The version of the messages and actor calls between processes. All processes of a cluster must have the same."""
 
 
-def check_stored(what: str, found: int, newest: int) -> None:
+def check_stored_version(what: str, found: int, newest: int) -> None:
     """Raise `UnsupportedVersion` unless stored data has a version from 1 to `newest`."""
     if not 1 <= found <= newest:
-        raise unknown_format(
+        raise unknown_format_error(
             what, f"format version {found}", "version 1" if newest == 1 else f"versions 1 to {newest}"
         )
 
 
-def unknown_format(what: str, found: str, supported: str) -> UnsupportedVersion:
+def unknown_format_error(what: str, found: str, supported: str) -> UnsupportedVersion:
     """Return the `UnsupportedVersion` error for intact stored data whose format this release cannot read."""
     return UnsupportedVersion(
         what,
         found,
-        f"raylite {RELEASE} can only read {supported}",
+        f"raylite {RELEASE_VERSION} can only read {supported}",
         "The data was left unchanged. Install the raylite release that wrote the data, or a later release.",
     )

@@ -19,18 +19,18 @@ if TYPE_CHECKING:
     from raylite.actors.ports.client import LocalBackend, RayBackend, ReplicaReader
     from raylite.policies.config import Config
 
-_READER_MODULE: Final = "raylite.actors.replica.in_process"
+_IN_PROCESS_READER_MODULE: Final = "raylite.actors.replica.in_process"
 
 
 @cache
-def ray() -> RayBackend:
+def ray_backend() -> RayBackend:
     """Return this process's backend for Ray. The first call imports Ray, so do not make it on an event loop."""
     from raylite.actors.cluster.backend import backend
 
     return backend
 
 
-def local(path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> LocalBackend:
+def create_local_backend(path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> LocalBackend:
     """Return the backend that runs all of raylite's actors inside this process, without Ray.
 
     `run` runs a coroutine on the actors' loop, with a timeout.
@@ -49,12 +49,12 @@ def node_region() -> str:
     return nodes.own_region_label() if nodes.is_connected() else ""
 
 
-def find_replica(directory: Path, config: Config) -> ReplicaReader | None:
+def open_local_replica(directory: Path, config: Config) -> ReplicaReader | None:
     """Open a running replica's files in `directory` on this node, for in-process reads.
 
     Return None if there is none.
     """
-    if _READER_MODULE not in sys.modules and not any(directory.parent.glob(f"{directory.name}*")):
+    if _IN_PROCESS_READER_MODULE not in sys.modules and not any(directory.parent.glob(f"{directory.name}*")):
         return None  # a client without a replica on its node never loads the SQL engine
     from raylite.actors.replica.in_process import InProcessReplica
 
@@ -63,7 +63,7 @@ def find_replica(directory: Path, config: Config) -> ReplicaReader | None:
 
 def close_dead_replicas() -> None:
     """Close the files of the replicas that have stopped, which frees their disk space."""
-    if _READER_MODULE in sys.modules:
+    if _IN_PROCESS_READER_MODULE in sys.modules:
         from raylite.actors.replica.in_process import InProcessReplica
 
         InProcessReplica.close_stopped_replicas()

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from raylite.policies.features.table_load import Chunk
+from raylite.policies.features.table_load import RowChunk
 from raylite.router.features.files.tables.batches import RowEncoder
 from raylite.router.features.files.tables.options import ReadOptions
 from raylite.router.features.files.tables.sources import SourceReader
@@ -23,8 +23,12 @@ def read(source, scratch=None, *, existing=None, **options):
     chosen = ReadOptions(**options)
     encoder = RowEncoder(target, chosen)
     reading = SourceReader(target, chosen, lambda step: None)
-    batches = reading.from_file(source, source.name, scratch) if scratch else reading.from_object(source)
-    chunks = [msgspec.msgpack.decode(one, type=Chunk) for batch in batches for one in encoder.encode(batch)]
+    batches = (
+        reading.read_file(source, source.name, scratch) if scratch else reading.read_in_memory_data(source)
+    )
+    chunks = [
+        msgspec.msgpack.decode(one, type=RowChunk) for batch in batches for one in encoder.encode(batch)
+    ]
     columns = {name: kind.value for name, kind in encoder.column_types().items()}
     records = [
         dict(zip(chunk.columns, chunk.values[at : at + len(chunk.columns)], strict=True))
@@ -34,5 +38,5 @@ def read(source, scratch=None, *, existing=None, **options):
     return Table(
         columns,
         [tuple(map(one.get, columns)) for one in records],
-        " ".join([*reading.notes, *encoder.notes.values()]),
+        " ".join([*reading.user_notes, *encoder.user_notes.values()]),
     )

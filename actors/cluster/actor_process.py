@@ -18,8 +18,8 @@ from raylite.actors.platform import log, machine, progress
 from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.registry.supervision import restarts
 from raylite.policies import limits
-from raylite.policies.restarts import RestartCause, cause_of_death
-from raylite.policies.system import ROUTING
+from raylite.policies.restarts import RestartCause, restart_cause_of_ray_death
+from raylite.policies.system import ROUTING_ACTOR_NAME
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
@@ -27,18 +27,18 @@ _PRELOADED_MODULES: Final = ("raylite.actors.cluster.launch", "raylite.actors.re
 """Modules that import all actor classes. The restarter loads them early, so that no restart waits for an import."""
 
 
-def prepare(name: str) -> None:
+def prepare_actor_process(name: str) -> None:
     """Prepare an actor's process: undo Ray's raised OOM score, and start the background threads.
 
     Never waits for Ray's head node.
     """
-    machine.here.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
+    machine.current_machine.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
     progress.make_loop_observable()
-    restarts.listeners.add(restart_history.add)
-    machine.here.thread(_publish_reconnect_timeout, "raylite-announce")
-    if name == ROUTING:
+    restarts.restart_listeners.add(restart_history.add)
+    machine.current_machine.start_thread(_publish_reconnect_timeout, "raylite-announce")
+    if name == ROUTING_ACTOR_NAME:
         actor_id = str(ray.get_runtime_context().get_actor_id())
-        machine.here.thread(lambda: _run_restarter(actor_id), "raylite-restarter")
+        machine.current_machine.start_thread(lambda: _run_restarter(actor_id), "raylite-restarter")
 
 
 def _publish_reconnect_timeout() -> None:
@@ -49,19 +49,25 @@ def _publish_reconnect_timeout() -> None:
 def _run_restarter(own_id: str) -> None:
     try:
         with contextlib.suppress(RayError):
-            if (death := ray_private.previous_death(own_id)) is not None:
-                _report_restart(ROUTING, cause_of_death(death[0]) or RestartCause.CRASH, death[1])
+            if (death := ray_private.previous_actor_death_reason(own_id)) is not None:
+                _report_restart(
+                    ROUTING_ACTOR_NAME, restart_cause_of_ray_death(death[0]) or RestartCause.CRASH, death[1]
+                )
         for module in _PRELOADED_MODULES:
             importlib.import_module(module)
         Restarter(_report_restart).run()
     finally:  # no actor would be restarted any more, so have Ray restart this one
         traceback.print_exc()
-        time.sleep(limits.EXIT_GRACE_SECONDS)
+        time.sleep(limits.STUCK_PROCESS_EXIT_GRACE_SECONDS)
         os._exit(1)
 
 
 def _report_restart(actor: str, cause: RestartCause, message: str) -> None:
-    plan = nodes.load_plan()  # None until the system's first start has chosen the registry's followers
+    plan = (
+        nodes.load_registry_plan()
+    )  # None until the system's first start has chosen the registry's followers
     if plan is not None:
-        log.start(node_data_directory(plan.settings.data_dir, plan.settings.virtual) / "logs", ROUTING)
-    restarts.report(actor, cause, message)
+        log.start_logging(
+            node_data_directory(plan.settings.data_dir, plan.settings.virtual) / "logs", ROUTING_ACTOR_NAME
+        )
+    restarts.report_restart(actor, cause, message)

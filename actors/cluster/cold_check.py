@@ -11,12 +11,12 @@ from raylite.policies import limits
 from raylite.policies.system import Settings
 
 
-def problems(settings: Settings) -> list[str]:
+def find_cold_storage_problems(settings: Settings) -> list[str]:
     """Test cold storage from every node that has a follower, and return a message for each node that fails.
 
     Each node must be able to read, write, list and delete objects. Blocks.
     """
-    plan = nodes.load_plan() if settings.cold else None
+    plan = nodes.load_registry_plan() if settings.cold else None
     if plan is None:
         return []
     node_ids = {site.node for site in plan.sites}
@@ -24,15 +24,15 @@ def problems(settings: Settings) -> list[str]:
     passed = nodes.run_on_nodes(
         storage, partial(probe_cold_storage, settings.cold, settings.system_id), failed
     )
-    silent = f"the check did not finish within {limits.NODE_SCAN_SECONDS:g} s"
-    return survey.describe_failures(
+    silent = f"the check did not finish within {limits.NODE_DISK_SCAN_TIMEOUT_SECONDS:g} s"
+    return survey.describe_node_failures(
         {node.id: failed.get(node.id, silent) for node in storage if node.id not in passed}
     )
 
 
 def probe_cold_storage(address: str, system_id: str) -> bool:
     """Read, write, list and delete an object in cold storage, as a primary does. Raise the store's error on failure."""
-    store = open_store(address, limits.NODE_SCAN_SECONDS / 3)
-    marker.check(store, system_id)
+    store = open_store(address, limits.NODE_DISK_SCAN_TIMEOUT_SECONDS / 3)
+    marker.check_store_owner(store, system_id)
     store.now()  # writes, lists and deletes an object
     return True

@@ -15,15 +15,15 @@ from functools import cache
 from typing import Any, Final
 
 from raylite.policies.errors import NotAllowed, UnsupportedVersion
-from raylite.policies.versions import PROTOCOL, RELEASE
+from raylite.policies.versions import PROTOCOL_VERSION, RELEASE_VERSION
 
 _VERSION_FORMAT: Final = "raylite {} (protocol {})"
-VERSION: Final = _VERSION_FORMAT.format(RELEASE, PROTOCOL)
-UNVERSIONED_RELEASE: Final = "raylite 0.1.0"
+VERSION: Final = _VERSION_FORMAT.format(RELEASE_VERSION, PROTOCOL_VERSION)
+RELEASE_WITHOUT_VERSION_CHECK: Final = "raylite 0.1.0"
 """The version string for raylite 0.1.0, which neither announces nor checks a version."""
 
 
-def check_cluster(found: str) -> None:
+def check_cluster_version(found: str) -> None:
     """Raise `UnsupportedVersion` unless the running system has this process's version."""
     if found != VERSION:
         raise UnsupportedVersion(
@@ -46,7 +46,7 @@ def node_version_error(node: str, found: str) -> UnsupportedVersion:
 
 
 @cache
-def version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
+def make_version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
     """Return a Ray task function that runs pickled work only if its node has the expected raylite version.
 
     The task returns the node's version and the work's result.
@@ -57,24 +57,24 @@ def version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
         try:
             versions = importlib.import_module("raylite.policies.versions")
         except ModuleNotFoundError:
-            return UNVERSIONED_RELEASE, None
-        found = _VERSION_FORMAT.format(versions.RELEASE, versions.PROTOCOL)
+            return RELEASE_WITHOUT_VERSION_CHECK, None
+        found = _VERSION_FORMAT.format(versions.RELEASE, versions.PROTOCOL_VERSION)
         return found, pickle.loads(work)() if found == expected else None
 
     return run
 
 
-def refusal_of_unversioned() -> NotAllowed:
+def old_client_error() -> NotAllowed:
     """Return the error that rejects a 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
     return NotAllowed(
-        f"using a cluster of raylite {RELEASE} from {UNVERSIONED_RELEASE}",
-        f"Install raylite {RELEASE} for this program.",
+        f"using a cluster of raylite {RELEASE_VERSION} from {RELEASE_WITHOUT_VERSION_CHECK}",
+        f"Install raylite {RELEASE_VERSION} for this program.",
     )
 
 
 @cache
-def protocol_guarded_class(service: type) -> type:
-    """Return an actor class that forwards a call to `service` only if it has the keyword `protocol=PROTOCOL`.
+def make_protocol_checking_actor_class(service: type) -> type:
+    """Return an actor class that forwards a call to `service` only if it has the keyword `protocol=PROTOCOL_VERSION`.
 
     A 0.1.0 client checks no version when it joins, so the actors that it calls first must refuse it.
     The constructor takes `service`, a function that returns the refusal, and the service's own arguments.
@@ -88,7 +88,7 @@ def protocol_guarded_class(service: type) -> type:
 
     def forwarding(name: str) -> Callable[..., Awaitable[object]]:
         async def forward(self: Any, *arguments: object, protocol: int = 0) -> object:
-            if protocol != PROTOCOL and name != "leave":  # an actor sends `leave` to itself
+            if protocol != PROTOCOL_VERSION and name != "leave":  # an actor sends `leave` to itself
                 raise self.refusal()
             return await getattr(self.service, name)(*arguments)
 

@@ -11,33 +11,38 @@ from typing import Any, Final
 import ray as _ray
 
 from raylite.actors.cluster import ray_private
-from raylite.policies.placement.draining import NodeNames
+from raylite.policies.placement.draining import NodeIdentifiers
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
-_KEY_PREFIX: Final = b"draining-node:"
+_DRAIN_REQUEST_KEY_PREFIX: Final = b"draining-node:"
 
 
-def requested_nodes() -> set[str]:
+def nodes_with_drain_request() -> set[str]:
     """Return the ids of the nodes for which a drain was requested. Some of these nodes may be dead."""
-    return {key.removeprefix(_KEY_PREFIX).decode() for key in ray_private.kv_keys(_KEY_PREFIX)}
+    return {
+        key.removeprefix(_DRAIN_REQUEST_KEY_PREFIX).decode()
+        for key in ray_private.kv_keys(_DRAIN_REQUEST_KEY_PREFIX)
+    }
 
 
-def set_requested(node: str, is_requested: bool) -> None:
+def set_drain_requested(node: str, is_requested: bool) -> None:
     """Record or withdraw, in the GCS, the request to drain a node."""
     if is_requested:
-        ray_private.kv_put(_KEY_PREFIX + node.encode(), b"1")
+        ray_private.kv_put(_DRAIN_REQUEST_KEY_PREFIX + node.encode(), b"1")
     else:
-        ray_private.kv_delete(_KEY_PREFIX + node.encode())
+        ray_private.kv_delete(_DRAIN_REQUEST_KEY_PREFIX + node.encode())
 
 
-def node_names() -> list[NodeNames]:
+def node_names() -> list[NodeIdentifiers]:
     """Return the id, IP address and host name of every node that Ray lists, alive or dead."""
     return [
-        NodeNames(one["NodeID"], one["NodeManagerAddress"], one["NodeManagerHostname"], one["Alive"])
+        NodeIdentifiers(one["NodeID"], one["NodeManagerAddress"], one["NodeManagerHostname"], one["Alive"])
         for one in ray.nodes()
     ]
 
 
-def draining() -> dict[str, bool]:
+def list_draining_nodes() -> dict[str, bool]:
     """Map the id of each draining node to True if Ray is draining it, or to False if only raylite is."""
-    return dict.fromkeys(sorted(requested_nodes()), False) | dict.fromkeys(ray_private.draining_nodes(), True)
+    return dict.fromkeys(sorted(nodes_with_drain_request()), False) | dict.fromkeys(
+        ray_private.draining_nodes(), True
+    )

@@ -22,29 +22,34 @@ from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.host.host import Host
 from raylite.actors.ports.listing import list_databases
-from raylite.actors.ports.rpc import ActorCall, remote
+from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable, UnsupportedVersion
-from raylite.policies.hosting import HOST_PREFIX
-from raylite.policies.system import REGISTRY, primary_name
+from raylite.policies.hosting import HOST_NAME_PREFIX
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
 
-JOIN_SECONDS: Final = 30
-UPLOAD_SECONDS: Final = limits.COLD_FLUSH_SECONDS + 5
+CLUSTER_JOIN_TIMEOUT_SECONDS: Final = 30
+FIRST_UPLOAD_TIMEOUT_SECONDS: Final = limits.COLD_FLUSH_TIMEOUT_SECONDS + 5
 """The timeout of the first round of uploads, in which primaries still accept writes.
 
 It exceeds a primary's own upload timeout, so that the primary can report why it failed.
 """
-CLOSE_SECONDS: Final = limits.QUIESCED_RESTART_SECONDS / 2
+QUIESCE_TIMEOUT_SECONDS: Final = limits.RESTART_AFTER_QUIESCE_SECONDS / 2
 """The timeout for quiescing the primaries and uploading the writes that arrived during the first round.
 
 It is short, because a quiesced primary resumes unless it is stopped soon.
 """
-TOTAL_SECONDS: Final = JOIN_SECONDS + UPLOAD_SECONDS + CLOSE_SECONDS + limits.CALL_SECONDS
+TOTAL_TIMEOUT_SECONDS: Final = (
+    CLUSTER_JOIN_TIMEOUT_SECONDS
+    + FIRST_UPLOAD_TIMEOUT_SECONDS
+    + QUIESCE_TIMEOUT_SECONDS
+    + limits.ACTOR_CALL_TIMEOUT_SECONDS
+)
 _MAX_LISTED_FAILURES: Final = 5
 
-Step = Callable[[Primary, str, str], Awaitable[None]]
+PrimaryOperation = Callable[[Primary, str, str], Awaitable[None]]
 """An operation on one primary. It is called with a proxy, the actor's name and the id of its database."""
 
 
@@ -52,9 +57,9 @@ class UploadOutcome(Enum):
     """How the final upload to cold storage ended. The values are what `raylite down` prints."""
 
     COMPLETE = "complete"
-    COLD_OFF = "skipped: cold storage is off"
-    NOT_RUNNING = "skipped: raylite was not running"
-    OTHER_VERSION = "skipped: the cluster has another version"
+    COLD_STORAGE_OFF = "skipped: cold storage is off"
+    SYSTEM_NOT_RUNNING = "skipped: raylite was not running"
+    VERSION_MISMATCH = "skipped: the cluster has another version"
     FAILED = "failed"
 
 
@@ -72,8 +77,8 @@ class UploadReport(msgspec.Struct, frozen=True):
         )
 
 
-def run(cluster: ClusterFile, *, closing: bool) -> UploadReport:
-    """Upload the writes of every awake database and of the catalogue to cold storage, within `TOTAL_SECONDS`.
+def upload_in_subprocess(cluster: ClusterFile, *, closing: bool) -> UploadReport:
+    """Upload the writes of every awake database and of the catalogue to cold storage, within `TOTAL_TIMEOUT_SECONDS`.
 
     Args:
         cluster: How to join the cluster.
@@ -87,16 +92,19 @@ def run(cluster: ClusterFile, *, closing: bool) -> UploadReport:
             env=os.environ
             | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"},
             capture_output=True,
-            timeout=TOTAL_SECONDS,
+            timeout=TOTAL_TIMEOUT_SECONDS,
             check=False,
         )
     except subprocess.TimeoutExpired:
-        return UploadReport(UploadOutcome.FAILED, f"the cluster did not respond within {TOTAL_SECONDS:g} s")
+        return UploadReport(
+            UploadOutcome.FAILED, f"the cluster did not respond within {TOTAL_TIMEOUT_SECONDS:g} s"
+        )
     except OSError as error:
         return UploadReport(UploadOutcome.FAILED, f"the upload process could not start ({error})")
     if done.returncode == -signal.SIGALRM:
         return UploadReport(
-            UploadOutcome.FAILED, f"Ray at {cluster.address} did not respond within {JOIN_SECONDS} s"
+            UploadOutcome.FAILED,
+            f"Ray at {cluster.address} did not respond within {CLUSTER_JOIN_TIMEOUT_SECONDS} s",
         )
     try:
         return msgspec.json.decode(done.stdout.rpartition(b"\n")[2], type=UploadReport)
@@ -108,36 +116,38 @@ def run(cluster: ClusterFile, *, closing: bool) -> UploadReport:
 
 
 def main() -> None:
-    """Run the child process of `run`: read the request from standard input, and print the report."""
+    """Run the child process of `upload_in_subprocess`: read the request from standard input, and print the report."""
     cluster, closing = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[ClusterFile, bool])
     answer = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # Ray prints cluster events to standard output
     with answer:
-        answer.write(b"\n" + msgspec.json.encode(_join_and_upload(cluster, closing=closing)))
+        answer.write(b"\n" + msgspec.json.encode(_join_cluster_and_upload(cluster, closing=closing)))
     os._exit(0)  # an orderly exit would wait for calls that hang
 
 
-def _join_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadReport:
-    signal.alarm(JOIN_SECONDS)
+def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadReport:
+    signal.alarm(CLUSTER_JOIN_TIMEOUT_SECONDS)
     try:
         system.join(cluster)
-        plan = nodes.load_plan()
+        plan = nodes.load_registry_plan()
     except UnsupportedVersion as error:
         return UploadReport(
-            UploadOutcome.OTHER_VERSION, f"the cluster has {error.found}, but {error.supported}"
+            UploadOutcome.VERSION_MISMATCH, f"the cluster has {error.found}, but {error.supported}"
         )
     except Error as error:
         return UploadReport(UploadOutcome.FAILED, error.summary)
     if plan is None:
-        return UploadReport(UploadOutcome.NOT_RUNNING)
+        return UploadReport(UploadOutcome.SYSTEM_NOT_RUNNING)
     if not plan.settings.cold:
-        return UploadReport(UploadOutcome.COLD_OFF)
-    primaries, hosts = ray_actors.named("primary:"), ray_actors.named(HOST_PREFIX)
+        return UploadReport(UploadOutcome.COLD_STORAGE_OFF)
+    primaries, hosts = ray_actors.list_actor_names("primary:"), ray_actors.list_actor_names(HOST_NAME_PREFIX)
     signal.alarm(0)
-    return asyncio.run(upload(ray_calls.call, plan.record.registry_id, primaries, hosts, closing=closing))
+    return asyncio.run(
+        upload_awake_databases(ray_calls.call, plan.record.registry_id, primaries, hosts, closing=closing)
+    )
 
 
-async def upload(
+async def upload_awake_databases(
     call: ActorCall, registry_id: str, primaries: Sequence[str], hosts: Sequence[str] = (), *, closing: bool
 ) -> UploadReport:
     """Have the primaries of all awake databases and of the catalogue upload their writes to cold storage.
@@ -149,7 +159,7 @@ async def upload(
         registry_id: The id of the catalogue's database.
         primaries: The dedicated actors to flush even if the registry cannot list the awake databases.
         hosts: The hosts whose guests to flush in that case too.
-        closing: See `run`.
+        closing: See `upload_in_subprocess`.
     """
 
     async def flush(primary: Primary, _actor: str, _database_id: str) -> None:
@@ -162,17 +172,20 @@ async def upload(
     # The catalogue goes last, but a database that cannot upload must not hold it or the others back.
     early: list[asyncio.Task[object]] = [
         *(
-            asyncio.create_task(remote(Primary, call, one, UPLOAD_SECONDS).flush())
-            for one in (*primaries, REGISTRY)
+            asyncio.create_task(make_actor_proxy(Primary, call, one, FIRST_UPLOAD_TIMEOUT_SECONDS).flush())
+            for one in (*primaries, REGISTRY_ACTOR_NAME)
         ),
-        *(asyncio.create_task(remote(Host, call, one, UPLOAD_SECONDS).flush()) for one in hosts),
+        *(
+            asyncio.create_task(make_actor_proxy(Host, call, one, FIRST_UPLOAD_TIMEOUT_SECONDS).flush())
+            for one in hosts
+        ),
     ]
-    failures = await _run_on_every_primary(call, registry_id, flush, UPLOAD_SECONDS)
+    failures = await _run_on_every_primary(call, registry_id, flush, FIRST_UPLOAD_TIMEOUT_SECONDS)
     for task in early:
         task.cancel()
     await asyncio.gather(*early, return_exceptions=True)
     if closing and not failures:
-        failures = await _run_on_every_primary(call, registry_id, close, CLOSE_SECONDS)
+        failures = await _run_on_every_primary(call, registry_id, close, QUIESCE_TIMEOUT_SECONDS)
     if not failures:
         return UploadReport(UploadOutcome.COMPLETE)
     named = [f"{actor} ({reason})" for actor, reason in sorted(failures.items())[:_MAX_LISTED_FAILURES]]
@@ -181,7 +194,7 @@ async def upload(
 
 
 async def _run_on_every_primary(
-    call: ActorCall, registry_id: str, step: Step, seconds: float
+    call: ActorCall, registry_id: str, step: PrimaryOperation, seconds: float
 ) -> dict[str, str]:
     """Run `step` for each awake database, then for the catalogue. Return the reasons for failures, by actor.
 
@@ -209,19 +222,23 @@ async def _run_on_every_primary(
                 try:
                     awake = await list_databases(call, awake=True, seconds=seconds)
                 except Error as error:
-                    failures[REGISTRY] = error.summary
+                    failures[REGISTRY_ACTOR_NAME] = error.summary
                 else:
                     pending = [
                         one for one in awake if one.members is not None and one.database_id not in done
                     ]
-                    actors = [primary_name(one.name) for one in pending] or [REGISTRY]
+                    actors = [primary_name(one.name) for one in pending] or [REGISTRY_ACTOR_NAME]
                     failures = {actor: failures.get(actor, silent) for actor in actors}
                     if pending:
                         await for_each_primary(call, pending, attempt_database, seconds)
                     else:
-                        await attempt(remote(Primary, call, REGISTRY, seconds), REGISTRY, registry_id)
+                        await attempt(
+                            make_actor_proxy(Primary, call, REGISTRY_ACTOR_NAME, seconds),
+                            REGISTRY_ACTOR_NAME,
+                            registry_id,
+                        )
                 if failures:
-                    await asyncio.sleep(limits.RETRY_SECONDS)
+                    await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
     except TimeoutError:
-        return failures or {REGISTRY: silent}
+        return failures or {REGISTRY_ACTOR_NAME: silent}
     return {}

@@ -8,13 +8,18 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cluster.head import run_head_request
-from raylite.actors.cluster.ray_actors import NamedActor, kill_named, named, options_for_node
+from raylite.actors.cluster.ray_actors import (
+    NamedActorSpec,
+    kill_actor_by_name,
+    list_actor_names,
+    options_pinned_to_node,
+)
 from raylite.actors.cluster.ray_calls import call
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.system import Settings
 
-_PREFIX: Final = "gateway"
+_ACTOR_NAME_PREFIX: Final = "gateway"
 
 
 class Listen(msgspec.Struct, frozen=True):
@@ -22,24 +27,24 @@ class Listen(msgspec.Struct, frozen=True):
 
     Attributes:
         region: The region from which the gateway queries databases.
-        certificate: The path of a PEM certificate on the gateway's node, or "" for plain HTTP.
-        private_key: The path of the certificate's private key.
+        certificate_path: The path of a PEM certificate on the gateway's node, or "" for plain HTTP.
+        private_key_path: The path of the certificate's private key.
         insecure: Whether requests need no token.
-        rate: The number of requests per second that one caller may make, or 0 for no limit.
+        max_requests_per_second: The number of requests per second that one caller may make, or 0 for no limit.
     """
 
     host: str
     port: int
     region: str
-    certificate: str = ""
-    private_key: str = ""
+    certificate_path: str = ""
+    private_key_path: str = ""
     insecure: bool = False
-    rate: float = 0.0
+    max_requests_per_second: float = 0.0
 
 
 def gateway_name(node: str, port: int) -> str:
     """Return the actor name of the gateway that listens on this node id and port."""
-    return f"{_PREFIX}:{node[:12]}:{port}"
+    return f"{_ACTOR_NAME_PREFIX}:{node[:12]}:{port}"
 
 
 async def start(kind: type, node: str, listen: Listen, settings: Settings) -> str:
@@ -50,22 +55,22 @@ async def start(kind: type, node: str, listen: Listen, settings: Settings) -> st
         Unreachable: The gateway cannot listen. Its actor is killed.
     """
     name = gateway_name(node, listen.port)
-    actor = NamedActor(kind, name, options_for_node(node))
-    await run_head_request(actor.remote, name, listen, settings)
+    actor = NamedActorSpec(kind, name, options_pinned_to_node(node))
+    await run_head_request(actor.get_or_start, name, listen, settings)
     try:
-        url: str = await call(name, "up", listen, seconds=limits.START_SECONDS)
+        url: str = await call(name, "up", listen, seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
     except Unreachable:
-        await run_head_request(kill_named, name)
+        await run_head_request(kill_actor_by_name, name)
         raise
     return url
 
 
 async def stop(name: str) -> None:
     """Kill a gateway once it has responded to the requests in progress."""
-    await call(name, "drain", seconds=limits.GATEWAY_DRAIN_SECONDS + limits.CALL_SECONDS)
-    await run_head_request(kill_named, name)
+    await call(name, "drain", seconds=limits.GATEWAY_DRAIN_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS)
+    await run_head_request(kill_actor_by_name, name)
 
 
-async def all_names() -> Sequence[str]:
+async def list_gateway_names() -> Sequence[str]:
     """Return the actor names of all gateways."""
-    return await run_head_request(named, f"{_PREFIX}:")
+    return await run_head_request(list_actor_names, f"{_ACTOR_NAME_PREFIX}:")

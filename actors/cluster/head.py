@@ -20,12 +20,12 @@ from ray.exceptions import RayError
 from raylite.actors.platform.executor import to_daemon_thread
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
-from raylite.policies.system import NAMESPACE
+from raylite.policies.system import RAY_NAMESPACE
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 T = TypeVar("T")
-_ADVICE: Final = "Check that Ray's head node is running, then try again."
+_HEAD_DOWN_ADVICE: Final = "Check that Ray's head node is running, then try again."
 
 
 class HeadNodeMonitor:
@@ -42,7 +42,7 @@ class HeadNodeMonitor:
         self._probe_started_at: float | None = None
 
     @property
-    def silent_seconds(self) -> float:
+    def unresponsive_seconds(self) -> float:
         """The seconds for which the head node has left the current probe unanswered, or 0 if no probe is running."""
         probed_at = self._probe_started_at
         return 0.0 if probed_at is None else self._clock() - probed_at
@@ -50,17 +50,21 @@ class HeadNodeMonitor:
     @property
     def is_slow(self) -> bool:
         """Whether the head node is so slow that callers should avoid it if they can."""
-        return self.silent_seconds >= limits.HEAD_SLOW_SECONDS
+        return self.unresponsive_seconds >= limits.RAY_HEAD_SLOW_THRESHOLD_SECONDS
 
     @contextlib.contextmanager
-    def request(self) -> Generator[None]:
+    def monitor_request(self) -> Generator[None]:
         """Monitor a request to the head node that the block awaits, and start a probe if the request is slow.
 
         Raise `Unreachable` at once if the head is known to be down.
         """
-        if (seconds := self.silent_seconds) >= limits.HEAD_DOWN_SECONDS:
-            raise Unreachable("Ray", f"the head node has not responded for {seconds:.0f} s", _ADVICE)
-        timer = asyncio.get_running_loop().call_later(limits.HEAD_SLOW_SECONDS, self.start_probe)
+        if (seconds := self.unresponsive_seconds) >= limits.RAY_HEAD_DOWN_THRESHOLD_SECONDS:
+            raise Unreachable(
+                "Ray", f"the head node has not responded for {seconds:.0f} s", _HEAD_DOWN_ADVICE
+            )
+        timer = asyncio.get_running_loop().call_later(
+            limits.RAY_HEAD_SLOW_THRESHOLD_SECONDS, self.start_probe
+        )
         try:
             yield
         finally:
@@ -70,10 +74,10 @@ class HeadNodeMonitor:
         """Start a probe of the head node on a thread, unless one is in progress."""
         with self._lock:
             if self._probe_started_at is None:
-                threading.Thread(target=self._wait, name="raylite-head", daemon=True).start()
+                threading.Thread(target=self._run_probe, name="raylite-head", daemon=True).start()
                 self._probe_started_at = self._clock()
 
-    def _wait(self) -> None:
+    def _run_probe(self) -> None:
         try:
             self._probe()
         finally:
@@ -85,7 +89,7 @@ def _probe_head() -> None:
     """Block until the head node responds to the lookup of an unused actor name. Only a timeout is retried."""
     while ray.is_initialized():
         try:
-            ray.get_actor("probe of the head", namespace=NAMESPACE)
+            ray.get_actor("probe of the head", namespace=RAY_NAMESPACE)
         except TimeoutError:
             continue
         except (ValueError, RayError, RuntimeError):
@@ -93,7 +97,7 @@ def _probe_head() -> None:
         return
 
 
-watch: Final = HeadNodeMonitor(_probe_head)
+head_monitor: Final = HeadNodeMonitor(_probe_head)
 
 
 async def run_head_request(work: Callable[..., T], *arguments: object) -> T:
@@ -102,11 +106,11 @@ async def run_head_request(work: Callable[..., T], *arguments: object) -> T:
     Raise `Unreachable` if the head does not respond.
     """
     try:
-        with watch.request():
-            async with asyncio.timeout(limits.START_SECONDS):
+        with head_monitor.monitor_request():
+            async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS):
                 return await to_daemon_thread(partial(work, *arguments))
     except TimeoutError as error:
-        raise Unreachable("Ray", "a request to the cluster timed out", _ADVICE) from error
+        raise Unreachable("Ray", "a request to the cluster timed out", _HEAD_DOWN_ADVICE) from error
     except (RayError, RuntimeError) as error:
         reason = f"a request to the cluster failed with {type(error).__name__}: {error}".removesuffix(": ")
-        raise Unreachable("Ray", reason, _ADVICE) from error
+        raise Unreachable("Ray", reason, _HEAD_DOWN_ADVICE) from error

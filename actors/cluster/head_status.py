@@ -6,9 +6,14 @@ import os
 from typing import Final
 
 from raylite.actors.cluster import nodes, ray_private
-from raylite.policies.head import RAY_RECONNECT_SECONDS, HeadStatus, head_status, reconnect_seconds
+from raylite.policies.head import (
+    DEFAULT_GCS_RECONNECT_SECONDS,
+    HeadStatus,
+    gcs_reconnect_timeout_seconds,
+    head_status,
+)
 
-_RECONNECT_KEY_PREFIX: Final = b"reconnect-seconds:"
+_RECONNECT_TIMEOUT_KEY_PREFIX: Final = b"reconnect-seconds:"
 
 
 def publish_reconnect_timeout() -> None:
@@ -16,11 +21,11 @@ def publish_reconnect_timeout() -> None:
 
     The timeout can come from an environment variable, and Ray does not publish a node's environment.
     """
-    seconds = reconnect_seconds(os.environ, ray_private.system_config())
-    ray_private.kv_put(_RECONNECT_KEY_PREFIX + nodes.own_node_id().encode(), str(seconds).encode())
+    seconds = gcs_reconnect_timeout_seconds(os.environ, ray_private.system_config())
+    ray_private.kv_put(_RECONNECT_TIMEOUT_KEY_PREFIX + nodes.own_node_id().encode(), str(seconds).encode())
 
 
-def read() -> HeadStatus:
+def read_head_status() -> HeadStatus:
     """Return how a loss of Ray's head node would affect raylite in the connected cluster.
 
     That depends on the GCS's storage, the actors on the head, and the workers' reconnect timeouts.
@@ -28,8 +33,10 @@ def read() -> HeadStatus:
     actors = nodes.actors_by_node()
     heads = {node.id for node in nodes.live_nodes() if node.head}
     worker_seconds = [
-        int(ray_private.kv_get(_RECONNECT_KEY_PREFIX + node.encode()) or RAY_RECONNECT_SECONDS)
+        int(
+            ray_private.kv_get(_RECONNECT_TIMEOUT_KEY_PREFIX + node.encode()) or DEFAULT_GCS_RECONNECT_SECONDS
+        )
         for node in actors.keys() - heads
     ]
     head_actors = [name for node in heads for name in actors.get(node, ())]
-    return head_status(ray_private.gcs_storage(), head_actors, worker_seconds)
+    return head_status(ray_private.gcs_storage_type(), head_actors, worker_seconds)

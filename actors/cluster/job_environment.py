@@ -26,13 +26,13 @@ from raylite.policies.system import Node
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 _RUNTIME_ENV_KEY: Final = b"runtime-env"
-_EMPTY_PACKAGE: Final = "gcs://_ray_pkg_raylite_empty.zip"
-_EMPTY_FILE_FIELDS: Final[Mapping[str, object]] = {
-    "working_dir": _EMPTY_PACKAGE,
-    "py_modules": [_EMPTY_PACKAGE],
+_EMPTY_PACKAGE_URI: Final = "gcs://_ray_pkg_raylite_empty.zip"
+_EMPTY_PACKAGE_BY_ENV_FIELD: Final[Mapping[str, object]] = {
+    "working_dir": _EMPTY_PACKAGE_URI,
+    "py_modules": [_EMPTY_PACKAGE_URI],
 }
-_FILE_INDEPENDENT_FIELDS: Final = frozenset(
-    (*_EMPTY_FILE_FIELDS, "env_vars", "excludes", "config", "pip", "uv", "conda")
+_ENV_FIELDS_NOT_NEEDING_JOB_FILES: Final = frozenset(
+    (*_EMPTY_PACKAGE_BY_ENV_FIELD, "env_vars", "excludes", "config", "pip", "uv", "conda")
 )
 """The `runtime_env` fields that work without the Ray job's uploaded files.
 
@@ -40,8 +40,8 @@ A field still needs those files if its value names `_WORKING_DIR_VARIABLE`. A se
 listed.
 """
 _WORKING_DIR_VARIABLE: Final = "RAY_RUNTIME_ENV_CREATE_WORKING_DIR"
-_HARMLESS_FIELDS: Final = ("excludes", "config")
-_JOB_FOLDERS: Final = ("working_dir_files", "py_modules_files")
+_ENV_FIELDS_NOT_AFFECTING_ACTORS: Final = ("excludes", "config")
+_JOB_FILE_FOLDER_NAMES: Final = ("working_dir_files", "py_modules_files")
 """The folders into which Ray unpacks a job's files."""
 
 
@@ -50,9 +50,9 @@ def choose_runtime_env() -> None:
 
     Warn about the fields that the actors inherit from the job. Blocks.
     """
-    chosen = system_environment(_current_runtime_env(), _needs_job_files)
+    chosen = runtime_env_for_system(_current_runtime_env(), _needs_job_files)
     ray_private.kv_put(_RUNTIME_ENV_KEY, json.dumps(chosen).encode())
-    if kept := inherited_fields(chosen):
+    if kept := describe_inherited_env_fields(chosen):
         warnings.warn(
             f"raylite's actors keep this job's runtime_env after the job ends: {', '.join(kept)}. "
             "To avoid that, install raylite on every node, and run `raylite up` before you submit jobs.",
@@ -61,34 +61,40 @@ def choose_runtime_env() -> None:
         )
 
 
-def actor_options() -> dict[str, Any]:
+def runtime_env_actor_options() -> dict[str, Any]:
     """Return Ray actor options that select raylite's stored `runtime_env` instead of this process's. Blocks."""
     stored = ray_private.kv_get(_RUNTIME_ENV_KEY)
-    changed = overrides(json.loads(stored), _current_runtime_env()) if stored else {}
-    if any(changed.get(field) == empty for field, empty in _EMPTY_FILE_FIELDS.items()):
-        ray_private.put_package(_EMPTY_PACKAGE, _empty_archive())  # Ray deletes a package that no actor uses
+    changed = runtime_env_overrides(json.loads(stored), _current_runtime_env()) if stored else {}
+    if any(changed.get(field) == empty for field, empty in _EMPTY_PACKAGE_BY_ENV_FIELD.items()):
+        ray_private.put_runtime_env_package(
+            _EMPTY_PACKAGE_URI, _build_placeholder_zip()
+        )  # Ray deletes a package that no actor uses
     return {"runtime_env": changed} if changed else {}
 
 
-def system_environment(job: Mapping[str, Any], needs_files: Callable[[], bool]) -> dict[str, Any]:
+def runtime_env_for_system(job: Mapping[str, Any], needs_files: Callable[[], bool]) -> dict[str, Any]:
     """Return a job's `runtime_env` without its files, unless raylite or another field may need them."""
-    others = {field: value for field, value in job.items() if field not in _EMPTY_FILE_FIELDS}
-    is_independent = all(field in _FILE_INDEPENDENT_FIELDS or field.startswith("_ray_") for field in others)
+    others = {field: value for field, value in job.items() if field not in _EMPTY_PACKAGE_BY_ENV_FIELD}
+    is_independent = all(
+        field in _ENV_FIELDS_NOT_NEEDING_JOB_FILES or field.startswith("_ray_") for field in others
+    )
     if len(others) == len(job) or not is_independent or _WORKING_DIR_VARIABLE in json.dumps(others):
         return dict(job)
     return dict(job) if needs_files() else others
 
 
-def overrides(system: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
+def runtime_env_overrides(system: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields that a new actor must override to get the `runtime_env` `system`.
 
     `own` is the `runtime_env` of the creating process, which the actor would otherwise inherit.
     """
-    wanted = {field: empty for field, empty in _EMPTY_FILE_FIELDS.items() if field in own} | dict(system)
+    wanted = {field: empty for field, empty in _EMPTY_PACKAGE_BY_ENV_FIELD.items() if field in own} | dict(
+        system
+    )
     return {field: value for field, value in wanted.items() if own.get(field) != value}
 
 
-def inherited_fields(environment: Mapping[str, Any]) -> list[str]:
+def describe_inherited_env_fields(environment: Mapping[str, Any]) -> list[str]:
     """Return the names of the fields of a `runtime_env` that affect actors, for a warning.
 
     Environment variables are listed without their values, which may be secret.
@@ -96,7 +102,7 @@ def inherited_fields(environment: Mapping[str, Any]) -> list[str]:
     return [
         f"env_vars ({', '.join(sorted(value))})" if field == "env_vars" else field
         for field, value in sorted(environment.items())
-        if value and field not in _HARMLESS_FIELDS and not field.startswith("_ray_")
+        if value and field not in _ENV_FIELDS_NOT_AFFECTING_ACTORS and not field.startswith("_ray_")
     ]
 
 
@@ -127,11 +133,13 @@ def _uses_job_files(variables: tuple[str, ...]) -> bool:
         spec = importlib.util.find_spec(re.split(r"[^\w-]", requirement)[0].replace("-", "_"))
         paths += [spec.origin] if spec and spec.origin else []
     return any(
-        os.path.exists(path) and folder in path.split(os.sep) for path in paths for folder in _JOB_FOLDERS
+        os.path.exists(path) and folder in path.split(os.sep)
+        for path in paths
+        for folder in _JOB_FILE_FOLDER_NAMES
     )
 
 
-def _empty_archive() -> bytes:
+def _build_placeholder_zip() -> bytes:
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         archive.writestr("README", "raylite's actors use this package instead of a job's files.\n")

@@ -14,34 +14,39 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raylite.actors.cluster import compatibility, drain_requests, nodes, ray_actors, restarter
+from raylite.actors.cluster.actor_environment import RayActorEnvironment
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.ray_actors import (
-    find,
+    find_actor_handle,
     forwarding_actor_class,
-    kill_named,
+    kill_actor_by_name,
+    list_actor_names,
     list_running_or_restarting,
-    named,
-    options_for_node,
+    options_pinned_to_node,
 )
-from raylite.actors.cluster.scheduling import options_for_held_nodes
-from raylite.actors.cluster.surroundings import RayActorEnvironment
-from raylite.actors.cluster.survey import run_survey
-from raylite.actors.ports.cluster import ActorProcessState, DiskSurvey
-from raylite.actors.ports.rpc import ActorCall, is_not_running, remote, through_host
+from raylite.actors.cluster.scheduling import actor_placement_options
+from raylite.actors.cluster.survey import scan_disks_and_start_followers
+from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
+from raylite.actors.ports.rpc import (
+    ActorCall,
+    is_actor_not_running_error,
+    make_actor_proxy,
+    route_calls_through_host,
+)
 from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import HOST_PREFIX
-from raylite.policies.placement.storage_nodes import HELD_NODES_SCOPE, SurveyScope
+from raylite.policies.hosting import HOST_NAME_PREFIX
+from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, JournalScanScope
 from raylite.policies.quorum import Members
 from raylite.policies.system import (
-    REGISTRY,
-    ROUTING,
-    FollowerSite,
+    REGISTRY_ACTOR_NAME,
+    ROUTING_ACTOR_NAME,
+    FollowerLocation,
     Node,
     PrimaryConfig,
-    RegistryPlan,
+    RegistryStartArguments,
     Settings,
     primary_name,
     replica_name,
@@ -54,13 +59,18 @@ class RayCluster:
     """Starts, stops and locates actors on Ray. Implements `Cluster`, which documents the methods."""
 
     def __init__(self, settings: Settings, call_process: ActorCall) -> None:
-        self._settings, self._call = settings, call_process
+        self._settings, self._call_actor = settings, call_process
 
-    def actor(
-        self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = limits.CALL_SECONDS
+    def actor_proxy(
+        self,
+        kind: Callable[..., T],
+        name: str,
+        *,
+        host: str = "",
+        seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> T:
         """Return a typed proxy for an actor, or for a primary or replica that runs in `host`."""
-        return remote(kind, through_host(self._call, host), name, seconds)
+        return make_actor_proxy(kind, route_calls_through_host(self._call_actor, host), name, seconds)
 
     async def start_host(
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
@@ -69,9 +79,9 @@ class RayCluster:
         from raylite.actors.host.host import Host
 
         options = await run_head_request(
-            partial(options_for_held_nodes, region, avoid, strictly=strictly, node=node)
+            partial(actor_placement_options, region, avoid, strictly=strictly, node=node)
         )
-        await self._start(Host, name, options, name, region)
+        await self._start_actor(Host, name, options, name, region)
 
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
@@ -80,9 +90,9 @@ class RayCluster:
         from raylite.actors.primary.primary import Primary
 
         options = await run_head_request(
-            partial(options_for_held_nodes, config.region, avoid, strictly=strictly, node=node)
+            partial(actor_placement_options, config.region, avoid, strictly=strictly, node=node)
         )
-        await self._start(Primary, primary_name(config.database), options, config)
+        await self._start_actor(Primary, primary_name(config.database), options, config)
 
     async def start_replica(
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
@@ -91,98 +101,118 @@ class RayCluster:
         from raylite.actors.replica.replica import Replica
 
         options = await run_head_request(
-            partial(options_for_held_nodes, region, avoid, strictly=strictly, off_head=False)
+            partial(actor_placement_options, region, avoid, strictly=strictly, off_head=False)
         )
-        await self._start(Replica, replica_name(entry.name, region), options, replica_config(entry, region))
+        await self._start_actor(
+            Replica, replica_name(entry.name, region), options, replica_config(entry, region)
+        )
 
-    async def _start(self, service: type, name: str, options: dict[str, Any], *arguments: object) -> None:
-        actor = ray_actors.NamedActor(forwarding_actor_class(service), name, options)
-        await run_head_request(actor.remote, *arguments, self._settings, RayActorEnvironment(self._call))
+    async def _start_actor(
+        self, service: type, name: str, options: dict[str, Any], *arguments: object
+    ) -> None:
+        actor = ray_actors.NamedActorSpec(forwarding_actor_class(service), name, options)
+        await run_head_request(
+            actor.get_or_start, *arguments, self._settings, RayActorEnvironment(self._call_actor)
+        )
 
-    async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
+    async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:
         """Start each follower in `sites` on its node, unless its actor is already running."""
-        running = await run_head_request(named, "follower:")
+        running = await run_head_request(list_actor_names, "follower:")
         for site in sites:
             if site.follower not in running:
-                await run_head_request(start_follower, site, self._settings, self._call)
+                await run_head_request(start_follower, site, self._settings, self._call_actor)
 
-    async def kill(self, actor: str) -> None:
+    async def kill_actor(self, actor: str) -> None:
         """Kill the named actor, and cancel its automatic restart."""
-        await run_head_request(kill_named, actor)
+        await run_head_request(kill_actor_by_name, actor)
 
-    async def hosts(self) -> Sequence[str]:
+    async def host_names(self) -> Sequence[str]:
         """Return the names of the host actors that are running or awaiting a restart."""
-        return await run_head_request(list_running_or_restarting, HOST_PREFIX)
+        return await run_head_request(list_running_or_restarting, HOST_NAME_PREFIX)
 
-    async def copies(self) -> Sequence[str]:
+    async def dedicated_actor_names(self) -> Sequence[str]:
         """Return the names of the primaries and replicas with their own Ray actor, running or awaiting a restart."""
         kinds = "primary:", "replica:"
         return [name for kind in kinds for name in await run_head_request(list_running_or_restarting, kind)]
 
-    async def whereabouts(self, actor: str) -> ActorProcessState:
+    async def actor_process_state(self, actor: str) -> ActorProcessState:
         """Return the named actor's node and process state. A dead actor that awaits a restart counts as starting."""
 
         def look_up() -> ActorProcessState:
-            if (handle := find(actor)) is not None:
-                return nodes.whereabouts(handle)
-            return ActorProcessState(starting=restarter.has_recipe(actor))
+            if (handle := find_actor_handle(actor)) is not None:
+                return nodes.actor_process_state(handle)
+            return ActorProcessState(is_starting=restarter.is_restartable(actor))
 
         return await run_head_request(look_up)
 
-    async def publish(self, table: RoutingTable) -> None:
+    async def publish_routing_table(self, table: RoutingTable) -> None:
         """Send a routing table to the routing actor. Start that actor if it does not exist."""
         try:
-            await self._call(ROUTING, "publish", table)
+            await self._call_actor(ROUTING_ACTOR_NAME, "publish", table)
         except Unreachable as error:
-            if not is_not_running(error):
+            if not is_actor_not_running_error(error):
                 raise
-            await run_head_request(start_routing, self._call)
-            await self._call(ROUTING, "publish", table)
+            await run_head_request(start_routing, self._call_actor)
+            await self._call_actor(ROUTING_ACTOR_NAME, "publish", table)
 
-    async def published(self) -> int:
+    async def routing_table_version(self) -> int:
         """Return the version of the routing actor's table."""
-        return int(await self._call(ROUTING, "published", seconds=limits.LIVENESS_CHECK_SECONDS))
+        return int(
+            await self._call_actor(ROUTING_ACTOR_NAME, "published", seconds=limits.LIVENESS_CHECK_SECONDS)
+        )
 
-    async def replace_routing(self) -> None:
+    async def replace_routing_actor(self) -> None:
         """Kill the routing actor and start another, on another node if there is one."""
-        node = (await self.whereabouts(ROUTING)).node
-        await self.kill(ROUTING)
-        await run_head_request(start_routing, self._call, node)
+        node = (await self.actor_process_state(ROUTING_ACTOR_NAME)).node
+        await self.kill_actor(ROUTING_ACTOR_NAME)
+        await run_head_request(start_routing, self._call_actor, node)
 
     async def nodes(self) -> list[Node]:
         """Return the nodes that Ray regards as alive."""
         return await run_head_request(nodes.live_nodes)
 
-    async def survey(
-        self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
-    ) -> DiskSurvey:
+    async def scan_disks_and_start_followers(
+        self,
+        sites: Sequence[FollowerLocation],
+        *,
+        spare: bool,
+        scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+    ) -> DiskScanResult:
         """Scan the nodes' disks with Ray tasks, and start the followers that are needed."""
-        start = partial(start_follower, settings=self._settings, call_process=self._call)
+        start = partial(start_follower, settings=self._settings, call_process=self._call_actor)
         return await run_head_request(
-            partial(run_survey, spare=spare, scope=scope), tuple(sites), self._settings, start
+            partial(scan_disks_and_start_followers, spare=spare, scope=scope),
+            tuple(sites),
+            self._settings,
+            start,
         )
 
-    async def note_registry_members(self, members: Members) -> None:
+    async def store_registry_members(self, members: Members) -> None:
         """Store in the GCS which followers currently replicate the catalogue's log."""
         await run_head_request(nodes.store_registry_members, members)
 
-    async def draining(self) -> Mapping[str, bool]:
+    async def draining_nodes(self) -> Mapping[str, bool]:
         """Map the id of each draining node to True if Ray is draining it, or to False if only raylite is."""
-        return await run_head_request(drain_requests.draining)
+        return await run_head_request(drain_requests.list_draining_nodes)
 
     async def request_drain(self, node: str, is_requested: bool) -> None:
         """Record or withdraw, in the GCS, a request to drain a node."""
-        await run_head_request(drain_requests.set_requested, node, is_requested)
+        await run_head_request(drain_requests.set_drain_requested, node, is_requested)
 
-    async def gateways(self) -> Sequence[str]:
+    async def gateway_names(self) -> Sequence[str]:
         """Return the names of all HTTP gateways."""
-        return await run_head_request(named, "gateway:")
+        return await run_head_request(list_actor_names, "gateway:")
 
     async def move_gateway(self, name: str, node: str) -> None:
         """Have a gateway hand its work over to a successor on `node`, and kill it."""
         with contextlib.suppress(Error):  # a gateway that does not respond must go too
-            await self._call(name, "hand_over", node, seconds=limits.START_SECONDS + limits.CALL_SECONDS)
-        await self.kill(name)
+            await self._call_actor(
+                name,
+                "hand_over",
+                node,
+                seconds=limits.ACTOR_START_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,
+            )
+        await self.kill_actor(name)
 
 
 class RayRoutingEnvironment(RayActorEnvironment):
@@ -195,34 +225,36 @@ class RayRoutingEnvironment(RayActorEnvironment):
         """
 
         def replace() -> None:
-            plan, handle = nodes.load_plan(), find(REGISTRY)
-            if plan is not None and handle is not None and nodes.node_of(handle) == node:
+            plan, handle = nodes.load_registry_plan(), find_actor_handle(REGISTRY_ACTOR_NAME)
+            if plan is not None and handle is not None and nodes.node_id_of_actor(handle) == node:
                 ray_actors.kill(handle)
                 start_registry(plan, self._call_process, node)
 
         await run_head_request(replace)
 
-    async def store_policy(self, policy: bytes) -> None:
+    async def store_routing_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy in the GCS."""
-        await run_head_request(nodes.store_policy, policy)
+        await run_head_request(nodes.store_routing_policy, policy)
 
-    async def load_policy(self) -> bytes:
+    async def load_routing_policy(self) -> bytes:
         """Return the pickled routing policy from the GCS, or b"" if none is stored."""
-        return await run_head_request(nodes.load_policy)
+        return await run_head_request(nodes.load_routing_policy)
 
 
-def start_follower(site: FollowerSite, settings: Settings, call_process: ActorCall) -> Any:
+def start_follower(site: FollowerLocation, settings: Settings, call_process: ActorCall) -> Any:
     """Return a follower's actor handle. If the follower is not running, start it on the node of `site`. Blocks."""
     from raylite.actors.follower.follower import Follower
 
-    actor = ray_actors.NamedActor(
-        forwarding_actor_class(Follower), site.follower, options_for_node(site.node)
+    actor = ray_actors.NamedActorSpec(
+        forwarding_actor_class(Follower), site.follower, options_pinned_to_node(site.node)
     )
     directory = follower_directory(site.follower)
-    return actor.remote(site.follower, site.region, directory, settings, RayActorEnvironment(call_process))
+    return actor.get_or_start(
+        site.follower, site.region, directory, settings, RayActorEnvironment(call_process)
+    )
 
 
-def start_registry(plan: RegistryPlan, call_process: ActorCall, avoid: str = "") -> Any:
+def start_registry(plan: RegistryStartArguments, call_process: ActorCall, avoid: str = "") -> Any:
     """Return the registry's actor handle. Start the registry if it is not running. Blocks.
 
     A new registry runs on the node `avoid` only if there is no other node.
@@ -232,22 +264,30 @@ def start_registry(plan: RegistryPlan, call_process: ActorCall, avoid: str = "")
     config = registry_config(plan.record.registry_id, plan.members, plan.sites[0].region)
     surroundings, cluster = RayActorEnvironment(call_process), RayCluster(plan.settings, call_process)
     arguments = config, plan.settings, surroundings, cluster, plan.sites, plan.record.rebuilt
-    return _start_guarded(Registry, REGISTRY, options_for_held_nodes(avoid=avoid), *arguments)
+    return _start_protocol_checking_actor(
+        Registry, REGISTRY_ACTOR_NAME, actor_placement_options(avoid=avoid), *arguments
+    )
 
 
-def start_routing(call_process: ActorCall, avoid: str = "", sites: Sequence[FollowerSite] = ()) -> Any:
+def start_routing(call_process: ActorCall, avoid: str = "", sites: Sequence[FollowerLocation] = ()) -> Any:
     """Return the routing actor's handle. Start the actor if it is not running. Blocks.
 
     A new actor runs on the node `avoid` only if there is no other node. `sites` says where the followers run, for use
-    before the `RegistryPlan` is stored in the GCS.
+    before the `RegistryStartArguments` is stored in the GCS.
     """
     from raylite.actors.routing.routing import Routing
 
-    options = options_for_held_nodes(avoid=avoid, sites=sites)
-    return _start_guarded(Routing, ROUTING, options, RayRoutingEnvironment(call_process))
+    options = actor_placement_options(avoid=avoid, sites=sites)
+    return _start_protocol_checking_actor(
+        Routing, ROUTING_ACTOR_NAME, options, RayRoutingEnvironment(call_process)
+    )
 
 
-def _start_guarded(service: type, name: str, options: dict[str, Any], *arguments: object) -> Any:
-    """Start an actor that refuses calls without the keyword `protocol=PROTOCOL`."""
-    actor = ray_actors.NamedActor(compatibility.protocol_guarded_class(service), name, options)
-    return actor.remote(service, compatibility.refusal_of_unversioned, *arguments)
+def _start_protocol_checking_actor(
+    service: type, name: str, options: dict[str, Any], *arguments: object
+) -> Any:
+    """Start an actor that refuses calls without the keyword `protocol=PROTOCOL_VERSION`."""
+    actor = ray_actors.NamedActorSpec(
+        compatibility.make_protocol_checking_actor_class(service), name, options
+    )
+    return actor.get_or_start(service, compatibility.old_client_error, *arguments)

@@ -31,32 +31,35 @@ from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVers
 from raylite.policies.placement.node_report import NodeReport, describe_nodes
 from raylite.policies.quorum import Members
 from raylite.policies.system import (
-    NAMESPACE,
     NO_REGION,
-    STORAGE_LABEL,
-    FollowerSite,
+    RAY_NAMESPACE,
+    STORAGE_NODE_LABEL,
+    FollowerLocation,
     Node,
-    NodeGoal,
-    RegistryPlan,
+    RegistryStartArguments,
+    StorageNodeGoal,
     SystemRecord,
 )
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 REGION_LABEL = "ray.io/availability-region"
 ZONE_LABEL = "ray.io/availability-zone"
-NODE_LABEL = "ray.io/node-id"
-MARKET_LABEL = "ray.io/market-type"
+NODE_ID_LABEL = "ray.io/node-id"
+MARKET_TYPE_LABEL = "ray.io/market-type"
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
 _HEAD_RESOURCE = "node:__internal_head__"
-_ACCELERATORS = ("GPU", "TPU", "neuron_cores", "HPU", "NPU")
-_PLAN_DECODER = msgspec.msgpack.Decoder(RegistryPlan)
-"""Decodes a `RegistryPlan`. Built at import, as msgspec can crash if two threads first decode a type at once."""
-_plan_lock = threading.Lock()
-"""Serializes updates of the `RegistryPlan` in the GCS, so that the registry's threads lose no update."""
-_PLAN = b"registry-plan"
-_POLICY_KEY = b"routing-policy"
-_VERSION = b"version"
-_INCOMPATIBLE_KEY_PREFIX = b"incompatible-node:"
+_ACCELERATOR_RESOURCES = ("GPU", "TPU", "neuron_cores", "HPU", "NPU")
+_REGISTRY_PLAN_DECODER = msgspec.msgpack.Decoder(RegistryStartArguments)
+"""Decodes a `RegistryStartArguments`.
+
+Built at import, as msgspec can crash if two threads first decode a type at once.
+"""
+_registry_plan_lock = threading.Lock()
+"""Serializes updates of the `RegistryStartArguments` in the GCS, so that the registry's threads lose no update."""
+_REGISTRY_PLAN_KEY = b"registry-plan"
+_ROUTING_POLICY_KEY = b"routing-policy"
+_RAYLITE_VERSION_KEY = b"version"
+_INCOMPATIBLE_NODE_KEY_PREFIX = b"incompatible-node:"
 
 T = TypeVar("T")
 
@@ -64,9 +67,9 @@ T = TypeVar("T")
 def live_nodes() -> list[Node]:
     """Return the nodes that Ray regards as alive."""
     alive: list[dict[str, Any]] = [one for one in ray.nodes() if one["Alive"]]
-    draining = {*ray_private.draining_nodes(), *drain_requests.requested_nodes()}
+    draining = {*ray_private.draining_nodes(), *drain_requests.nodes_with_drain_request()}
     workers = frozenset(one["NodeID"] for one in alive if _HEAD_RESOURCE not in one.get("Resources", {}))
-    return [node_from_record(one, draining, _autoscaled_nodes(workers)) for one in alive]
+    return [node_from_ray_record(one, draining, _autoscaled_nodes(workers)) for one in alive]
 
 
 @lru_cache(maxsize=1)
@@ -76,7 +79,7 @@ def _autoscaled_nodes(workers: frozenset[str]) -> frozenset[str]:
     return frozenset(node for node in workers if types.get(node))
 
 
-def node_from_record(
+def node_from_ray_record(
     record: dict[str, Any], draining: Collection[str] = (), autoscaled: Collection[str] = ()
 ) -> Node:
     """Convert an item of `ray.nodes()` to a `Node`.
@@ -85,16 +88,16 @@ def node_from_record(
     """
     labels: dict[str, str] = record.get("Labels", {})
     resources: dict[str, float] = record.get("Resources", {})
-    node, storage = record["NodeID"], labels.get(STORAGE_LABEL)
+    node, storage = record["NodeID"], labels.get(STORAGE_NODE_LABEL)
     return Node(
         node,
         labels.get(REGION_LABEL) or NO_REGION,
         labels.get(ZONE_LABEL, ""),
         address=record.get("NodeManagerAddress", ""),
-        storage=None if storage is None else storage.lower() == "true",
+        storage_label=None if storage is None else storage.lower() == "true",
         head=_HEAD_RESOURCE in resources,
-        spot=labels.get(MARKET_LABEL, "").lower() in ("spot", "preemptible"),
-        gpu=ACCELERATOR_LABEL in labels or any(resources.get(name) for name in _ACCELERATORS),
+        spot=labels.get(MARKET_TYPE_LABEL, "").lower() in ("spot", "preemptible"),
+        gpu=ACCELERATOR_LABEL in labels or any(resources.get(name) for name in _ACCELERATOR_RESOURCES),
         autoscaled=node in autoscaled,
         draining=node in draining,
         cpus=int(resources.get("CPU", 0)),
@@ -109,7 +112,7 @@ def own_node_id() -> str:
 # The nodes' disks
 
 
-def scan_disks(
+def scan_data_directories(
     nodes: Sequence[Node],
     data_dir: str,
     failed: dict[str, str] | None = None,
@@ -120,7 +123,7 @@ def scan_disks(
     return run_on_nodes(nodes, partial(_holding, data_dir), failed, fatal=fatal)
 
 
-def store_metadata(
+def store_system_metadata(
     nodes: Sequence[Node],
     data_dir: str,
     record: SystemRecord,
@@ -137,7 +140,7 @@ def store_metadata(
     )
 
 
-def store_metadata_in_followers(
+def store_metadata_through_followers(
     followers: Sequence[Any], data_dir: str, record: SystemRecord, members: Members | None, next_follower: int
 ) -> None:
     """Store the system's metadata through follower actors, as Ray runs no task on a draining node. Ignore failures."""
@@ -151,12 +154,12 @@ def store_metadata_in_followers(
                 ray.get(call)
 
 
-def move_system_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
+def move_system_files_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
     """Move a raylite system's files into a new subdirectory of the data directory, on each of these nodes.
 
     Raise `Unreachable` if a node does not respond in time.
     """
-    done = run_on_nodes(nodes, partial(_move_local_system_aside, data_dir, system_id))
+    done = run_on_nodes(nodes, partial(_move_local_system_files_aside, data_dir, system_id))
     if len(done) < len(nodes):
         raise Unreachable(
             "the Ray cluster",
@@ -166,7 +169,7 @@ def move_system_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> N
         )
 
 
-def _move_local_system_aside(data_dir: str, system_id: str) -> bool:
+def _move_local_system_files_aside(data_dir: str, system_id: str) -> bool:
     DataDirectory(node_data_directory(data_dir)).move_system_aside(system_id)
     return True
 
@@ -201,14 +204,14 @@ def run_on_nodes(
     """
     if not nodes:
         return {}
-    task = _make_remote_task(compatibility.version_checked_task())
+    task = _make_remote_task(compatibility.make_version_checked_task())
     calls = {
         task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)).remote(
             compatibility.VERSION, cloudpickle.dumps(work)
         ): node
         for node in nodes
     }
-    done, late = ray.wait(list(calls), num_returns=len(calls), timeout=limits.NODE_SCAN_SECONDS)
+    done, late = ray.wait(list(calls), num_returns=len(calls), timeout=limits.NODE_DISK_SCAN_TIMEOUT_SECONDS)
     for call in late:
         ray.cancel(call, force=True)
     found: dict[str, T] = {}
@@ -266,15 +269,15 @@ def _make_remote_task(function: Callable[..., object], **options: Any) -> Any:
 
 def _call(_work: object) -> None:
     """Raise `NotAllowed` for raylite 0.1.0, which calls this function by name to read and write a node's disk."""
-    raise compatibility.refusal_of_unversioned()
+    raise compatibility.old_client_error()
 
 
-def run_in_new_worker() -> bool:
+def run_task_in_disposable_worker() -> bool:
     """Run a task on this node in a worker that then exits. Return whether Ray started a new worker for it. Blocks."""
     here = NodeAffinitySchedulingStrategy(own_node_id(), soft=False)
     task = _make_remote_task(_own_pid, max_calls=1, scheduling_strategy=here)
-    earlier = processes.ids()
-    return ray.get(task.remote(), timeout=limits.NODE_SCAN_SECONDS) not in earlier
+    earlier = processes.all_pids()
+    return ray.get(task.remote(), timeout=limits.NODE_DISK_SCAN_TIMEOUT_SECONDS) not in earlier
 
 
 def _own_pid() -> int:
@@ -293,7 +296,7 @@ def cluster_lock(name: str, seconds: float) -> Generator[None]:
     while True:
         try:
             named = ray.remote(num_cpus=0)(_LockActor).options(
-                name=name, namespace=NAMESPACE, lifetime="non_detached", scheduling_strategy=beside_caller
+                name=name, namespace=RAY_NAMESPACE, lifetime="non_detached", scheduling_strategy=beside_caller
             )
             holder = named.remote()
             break
@@ -304,7 +307,7 @@ def cluster_lock(name: str, seconds: float) -> Generator[None]:
                     f"timed out after {seconds:g} s waiting for another process that is doing the same",
                     "Wait for that process to finish, or stop it, then try again.",
                 ) from None
-            time.sleep(limits.RETRY_SECONDS)  # Ray does not announce that a name is free
+            time.sleep(limits.RETRY_DELAY_SECONDS)  # Ray does not announce that a name is free
     try:
         yield
     finally:
@@ -314,72 +317,76 @@ def cluster_lock(name: str, seconds: float) -> Generator[None]:
 # State in the GCS
 
 
-def store_plan(plan: RegistryPlan) -> None:
-    """Store the `RegistryPlan`, from which the registry is started, in the GCS, so that any process can read it."""
-    ray_private.kv_put(_VERSION, compatibility.VERSION.encode())
-    ray_private.kv_put(_PLAN, msgspec.msgpack.encode(plan))
+def store_registry_plan(plan: RegistryStartArguments) -> None:
+    """Store the `RegistryStartArguments`, from which the registry is started, in the GCS, so that any process can read
+    it.
+    """
+    ray_private.kv_put(_RAYLITE_VERSION_KEY, compatibility.VERSION.encode())
+    ray_private.kv_put(_REGISTRY_PLAN_KEY, msgspec.msgpack.encode(plan))
 
 
 def store_registry_members(members: Members) -> None:
-    """Update the followers of the catalogue's log in the `RegistryPlan` in the GCS.
+    """Update the followers of the catalogue's log in the `RegistryStartArguments` in the GCS.
 
     The nodes' data directories keep the initial membership.
     """
-    _change_plan(members=members)
+    _update_registry_plan(members=members)
 
 
-def store_sites(sites: Sequence[FollowerSite], goal: NodeGoal) -> None:
-    """Update the followers' locations and the target number of nodes in the `RegistryPlan` in the GCS."""
-    _change_plan(sites=tuple(sites), goal=goal)
+def store_follower_sites(sites: Sequence[FollowerLocation], goal: StorageNodeGoal) -> None:
+    """Update the followers' locations and the target number of nodes in the `RegistryStartArguments` in the GCS."""
+    _update_registry_plan(sites=tuple(sites), goal=goal)
 
 
-def _change_plan(**changes: object) -> None:
-    with _plan_lock:
-        plan = load_plan()
+def _update_registry_plan(**changes: object) -> None:
+    with _registry_plan_lock:
+        plan = load_registry_plan()
         assert plan is not None, "a registry is started with a plan"
-        store_plan(msgspec.structs.replace(plan, **changes))
+        store_registry_plan(msgspec.structs.replace(plan, **changes))
 
 
-def load_plan() -> RegistryPlan | None:
-    """Return the `RegistryPlan`, from which the registry is started, or None if the GCS has none.
+def load_registry_plan() -> RegistryStartArguments | None:
+    """Return the `RegistryStartArguments`, from which the registry is started, or None if the GCS has none.
 
     Raise `UnsupportedVersion` if another version of raylite stored it.
     """
-    found = ray_private.kv_get(_PLAN)
+    found = ray_private.kv_get(_REGISTRY_PLAN_KEY)
     if not found:
         return None
-    version = ray_private.kv_get(_VERSION)
-    compatibility.check_cluster(version.decode() if version else compatibility.UNVERSIONED_RELEASE)
-    return _PLAN_DECODER.decode(found)
+    version = ray_private.kv_get(_RAYLITE_VERSION_KEY)
+    compatibility.check_cluster_version(
+        version.decode() if version else compatibility.RELEASE_WITHOUT_VERSION_CHECK
+    )
+    return _REGISTRY_PLAN_DECODER.decode(found)
 
 
 def incompatible_nodes() -> list[str]:
     """Return the ids of the nodes that had another version of raylite when they were last asked."""
-    keys = ray_private.kv_keys(_INCOMPATIBLE_KEY_PREFIX)
-    return sorted(key.removeprefix(_INCOMPATIBLE_KEY_PREFIX).decode() for key in keys)
+    keys = ray_private.kv_keys(_INCOMPATIBLE_NODE_KEY_PREFIX)
+    return sorted(key.removeprefix(_INCOMPATIBLE_NODE_KEY_PREFIX).decode() for key in keys)
 
 
 def _check_node_version(node: str, version: str) -> None:
     """Record whether a node is compatible, and raise `UnsupportedVersion` if it is not."""
-    key = _INCOMPATIBLE_KEY_PREFIX + node.encode()
+    key = _INCOMPATIBLE_NODE_KEY_PREFIX + node.encode()
     if version != compatibility.VERSION:
         ray_private.kv_put(key, version.encode())
         raise compatibility.node_version_error(node, version)
     ray_private.kv_delete(key)
 
 
-def store_policy(policy: bytes) -> None:
+def store_routing_policy(policy: bytes) -> None:
     """Store a pickled routing policy in the GCS, for as long as the cluster lives."""
-    ray_private.kv_put(_POLICY_KEY, policy)
+    ray_private.kv_put(_ROUTING_POLICY_KEY, policy)
 
 
-def load_policy() -> bytes:
+def load_routing_policy() -> bytes:
     """Return the pickled routing policy from the GCS, or b"" if none is stored."""
-    found = ray_private.kv_get(_POLICY_KEY)
+    found = ray_private.kv_get(_ROUTING_POLICY_KEY)
     return found or b""
 
 
-def whereabouts(handle: Any) -> ActorProcessState:
+def actor_process_state(handle: Any) -> ActorProcessState:
     """Return an actor's node and process id according to Ray.
 
     A dead actor counts as starting, because it is about to be restarted.
@@ -391,9 +398,9 @@ def whereabouts(handle: Any) -> ActorProcessState:
     )
 
 
-def node_of(handle: Any) -> str:
+def node_id_of_actor(handle: Any) -> str:
     """Return the id of the node on which a handle's actor runs or last ran, or "" if it was never scheduled."""
-    return whereabouts(handle).node
+    return actor_process_state(handle).node
 
 
 class ActorLocation(msgspec.Struct, frozen=True):
@@ -416,7 +423,7 @@ def actor_locations() -> dict[str, ActorLocation]:
 def actors_by_node() -> dict[str, list[str]]:
     """Return the names of raylite's running actors, by node id."""
     named: list[dict[str, str]] = ray.util.list_named_actors(all_namespaces=True)
-    ours = {one["name"] for one in named if one["namespace"] == NAMESPACE}
+    ours = {one["name"] for one in named if one["namespace"] == RAY_NAMESPACE}
     found: dict[str, list[str]] = {}
     for one in ray_private.actor_records():
         if one["State"] == "ALIVE" and one["Name"] in ours and one["IsDetached"]:
@@ -424,9 +431,9 @@ def actors_by_node() -> dict[str, list[str]]:
     return found
 
 
-def report() -> NodeReport:
+def report_held_nodes() -> NodeReport:
     """Return the Ray nodes that raylite keeps in use, each with the reason. Calls no raylite actor. Blocks."""
-    plan = load_plan()
+    plan = load_registry_plan()
     if plan is None:
         return NodeReport()
     storage = {site.node for site in plan.sites}
@@ -437,7 +444,9 @@ def report() -> NodeReport:
 
 def connect(address: str, options: dict[str, Any]) -> None:
     """Join the Ray cluster at `address`, or start a node if the address is "local". Ray's errors propagate."""
-    ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, configure_logging=False, **options)
+    ray.init(
+        address=address, namespace=RAY_NAMESPACE, log_to_driver=False, configure_logging=False, **options
+    )
 
 
 def is_connected() -> bool:
@@ -459,7 +468,7 @@ def address() -> str:
     """Return the address at which other processes can join this process's cluster, or "" if it is not connected."""
     if not is_connected():  # asked for its context, Ray would start a cluster by itself
         return ""
-    return ray_node.joinable_address(str(ray.get_runtime_context().gcs_address))
+    return ray_node.with_loopback_alias(str(ray.get_runtime_context().gcs_address))
 
 
 def own_region_label() -> str:

@@ -10,13 +10,17 @@ from typing import Any
 import ray as _ray
 
 from raylite.actors.cluster import nodes
-from raylite.actors.startup.machine_check import check_local_machine, inspect_machine, warn_of_network_disk
+from raylite.actors.startup.machine_check import (
+    check_local_machine,
+    inspect_ports_and_file_system,
+    warn_of_network_disk,
+)
 from raylite.policies.system import Node, Settings
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 
-def check_nodes(storage: Sequence[Node], settings: Settings) -> None:
+def check_node_ports_and_disks(storage: Sequence[Node], settings: Settings) -> None:
     """Warn of data directories on network file systems. Raise `Unreachable` if a node lacks free ports."""
     if settings.virtual:  # every actor runs on this node
         check_local_machine(settings, ray.util.get_node_ip_address())
@@ -32,4 +36,4 @@ def check_nodes(storage: Sequence[Node], settings: Settings) -> None:
 
 
 def _inspect_node(settings: Settings) -> tuple[str, str]:
-    return inspect_machine(settings, ray.util.get_node_ip_address())
+    return inspect_ports_and_file_system(settings, ray.util.get_node_ip_address())

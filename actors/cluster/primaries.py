@@ -8,7 +8,12 @@ from functools import partial
 from typing import Any
 
 from raylite.actors.host.uploads import MAX_CONCURRENT_FLUSHES
-from raylite.actors.ports.rpc import ActorCall, is_not_running, remote, through_host
+from raylite.actors.ports.rpc import (
+    ActorCall,
+    is_actor_not_running_error,
+    make_actor_proxy,
+    route_calls_through_host,
+)
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -33,8 +38,8 @@ async def for_each_primary(
 
     async def work(queue: Iterator[DatabaseEntry]) -> None:
         for entry in queue:
-            located = partial(_call_in_host, call, entry.route.primary.host)
-            await step(remote(Primary, located, primary_name(entry.name), seconds), entry)
+            located = partial(_call_via_last_known_host, call, entry.route.primary.host)
+            await step(make_actor_proxy(Primary, located, primary_name(entry.name), seconds), entry)
 
     workers: list[Awaitable[None]] = []
     for group in by_process.values():
@@ -43,19 +48,19 @@ async def for_each_primary(
     await asyncio.gather(*workers)
 
 
-async def _call_in_host(
+async def _call_via_last_known_host(
     call: ActorCall,
     host: str,
     actor: str,
     method: str,
     /,
     *arguments: object,
-    seconds: float = limits.CALL_SECONDS,
+    seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
 ) -> Any:
     """Call an actor through `host`, where the catalogue last placed it. If it no longer runs there, look it up."""
     try:
-        return await through_host(call, host)(actor, method, *arguments, seconds=seconds)
+        return await route_calls_through_host(call, host)(actor, method, *arguments, seconds=seconds)
     except Unreachable as error:
-        if not (host and is_not_running(error)):
+        if not (host and is_actor_not_running_error(error)):
             raise
     return await call(actor, method, *arguments, seconds=seconds)

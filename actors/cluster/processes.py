@@ -13,16 +13,16 @@ class ProcessInfo(NamedTuple):
     """The ids of a running process, its parent and its session."""
 
     pid: int
-    parent: int
-    session: int
+    parent_pid: int
+    session_id: int
 
 
-def ids() -> frozenset[int]:
+def all_pids() -> frozenset[int]:
     """Return the ids of all processes."""
     return frozenset(psutil.pids())
 
 
-def find(pid: int) -> ProcessInfo | None:
+def find_process(pid: int) -> ProcessInfo | None:
     """Return the process with this id. Return None if it has exited, or if this user may not inspect it."""
     try:
         process = psutil.Process(pid)
@@ -34,16 +34,16 @@ def find(pid: int) -> ProcessInfo | None:
         return None
 
 
-def running() -> Iterator[ProcessInfo]:
+def running_processes() -> Iterator[ProcessInfo]:
     """Yield every running process."""
     for pid in sorted(
-        ids() - {0}
+        all_pids() - {0}
     ):  # macOS lists its kernel as 0, which is its own parent and no id for `getsid`
-        if (process := find(pid)) is not None:
+        if (process := find_process(pid)) is not None:
             yield process
 
 
-def uses(pid: int, temp_dir: str) -> bool:
+def command_line_mentions(pid: int, temp_dir: str) -> bool:
     """Return whether the command line of process `pid` contains `temp_dir`.
 
     This tells a process of raylite's Ray node from an unrelated process that has reused its id.

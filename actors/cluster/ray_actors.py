@@ -19,39 +19,39 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylite.actors.cluster import actor_process, handle_cache, restarter
 from raylite.actors.cluster.head import run_head_request
-from raylite.actors.cluster.restarter import Recipe
+from raylite.actors.cluster.restarter import ActorStartRecipe
 from raylite.actors.ports.rpc import NOT_RUNNING_REASON, describe_actor
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, Unreachable
-from raylite.policies.limits import SPARE_PROCESS_SECONDS
+from raylite.policies.limits import SPARE_WORKER_REQUEST_INTERVAL_SECONDS
 from raylite.policies.metrics import METRICS
-from raylite.policies.system import NAMESPACE, ROUTING
+from raylite.policies.system import RAY_NAMESPACE, ROUTING_ACTOR_NAME
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 
-def find(actor: str) -> Any:
+def find_actor_handle(actor: str) -> Any:
     """Return the handle of the named actor, or None. Blocks."""
     try:
-        return ray.get_actor(actor, namespace=NAMESPACE)
+        return ray.get_actor(actor, namespace=RAY_NAMESPACE)
     except ValueError:
         return None
 
 
-def named(prefix: str) -> list[str]:
+def list_actor_names(prefix: str) -> list[str]:
     """Return the sorted names of raylite's actors that start with `prefix`. Blocks."""
     found: list[dict[str, str]] = ray.util.list_named_actors(all_namespaces=True)
-    names = [one["name"] for one in found if one["namespace"] == NAMESPACE]
+    names = [one["name"] for one in found if one["namespace"] == RAY_NAMESPACE]
     return sorted(name for name in names if name.startswith(prefix))
 
 
 def list_running_or_restarting(prefix: str) -> list[str]:
     """Return the names, starting with `prefix`, of the actors that are running or awaiting a restart.
 
-    Use this function, rather than `named`, to find the actors to stop.
+    Use this function, rather than `list_actor_names`, to find the actors to stop.
     """
-    return sorted({*restarter.names_with_recipe(prefix), *named(prefix)})
+    return sorted({*restarter.restartable_actor_names(prefix), *list_actor_names(prefix)})
 
 
 def kill(handle: Any) -> None:
@@ -59,22 +59,22 @@ def kill(handle: Any) -> None:
     ray.kill(handle, no_restart=True)
 
 
-def kill_named(actor: str) -> None:
+def kill_actor_by_name(actor: str) -> None:
     """Kill the actor that has this name now, if any, and cancel its restart."""
-    restarter.cancel(actor)
-    handle = find(actor)
+    restarter.cancel_restart(actor)
+    handle = find_actor_handle(actor)
     if handle is not None:
         kill(handle)
 
 
-def wait_for(calls: Sequence[Any], what: str) -> list[Any]:
+def wait_for_results(calls: Sequence[Any], what: str) -> list[Any]:
     """Return the results of Ray calls. Raise `Unreachable` if they take longer than an actor's start may take."""
     try:
-        return list(ray.get(list(calls), timeout=limits.PROCESS_START_SECONDS))
+        return list(ray.get(list(calls), timeout=limits.PROCESS_START_TIMEOUT_SECONDS))
     except GetTimeoutError as error:
         advice = "Check the nodes with `ray status`, then try again."
         raise Unreachable(
-            what, f"no response within {limits.PROCESS_START_SECONDS:g} s of starting", advice
+            what, f"no response within {limits.PROCESS_START_TIMEOUT_SECONDS:g} s of starting", advice
         ) from error
     except RayError as error:
         raise to_raylite_error(error, what) from error
@@ -82,7 +82,7 @@ def wait_for(calls: Sequence[Any], what: str) -> list[Any]:
 
 def successful_results(calls: Sequence[Any]) -> list[Any]:
     """Return the results of those Ray calls that succeed within the time for an actor's start. Never raises."""
-    done, _ = ray.wait(list(calls), num_returns=len(calls), timeout=limits.PROCESS_START_SECONDS)
+    done, _ = ray.wait(list(calls), num_returns=len(calls), timeout=limits.PROCESS_START_TIMEOUT_SECONDS)
     found: list[Any] = []
     for one in done:
         with contextlib.suppress(RayError):
@@ -90,12 +90,12 @@ def successful_results(calls: Sequence[Any]) -> list[Any]:
     return found
 
 
-async def send(actor: str, payload: Payload, seconds: float) -> Payload | None:
+async def send_request(actor: str, payload: Payload, seconds: float) -> Payload | None:
     """Send a request as a Ray call. Raise `Unreachable` if it was not sent, or `NoReply` if it may have been."""
     if (handle := handle_cache.cache.get(actor)) is None:
         try:
             async with asyncio.timeout(seconds):
-                handle = await run_head_request(find, actor)
+                handle = await run_head_request(find_actor_handle, actor)
         except TimeoutError as error:
             reason = f"Ray did not find the actor within {seconds:.1f} s"
             raise Unreachable(describe_actor(actor), reason) from error
@@ -126,12 +126,12 @@ _gauges: dict[str, Any] = {}
 def set_gauge(name: str, value: float, tags: dict[str, str]) -> None:
     """Set a metric, which Ray exports as `ray_NAME`. A metric must always have the same tag names."""
     if name not in _gauges:
-        _gauges[name] = Gauge(name, METRICS[name].meaning, tag_keys=tuple(tags))
+        _gauges[name] = Gauge(name, METRICS[name].description, tag_keys=tuple(tags))
     _gauges[name].set(value, tags)
 
 
 _ACTOR_OPTIONS: dict[str, Any] = {
-    "namespace": NAMESPACE,
+    "namespace": RAY_NAMESPACE,
     "lifetime": "detached",
     "max_restarts": 0,  # see `restarter`
     "max_task_retries": 0,
@@ -147,24 +147,28 @@ has used a new database. Those calls must leave capacity for all others.
 """
 
 
-class NamedActor(NamedTuple):
+class NamedActorSpec(NamedTuple):
     """The class, name and Ray options of an actor to start. Once started, the actor is restarted after a failure."""
 
-    kind: type
+    actor_class: type
     name: str
     options: dict[str, Any]
 
-    def remote(self, *arguments: object) -> Any:
+    def get_or_start(self, *arguments: object) -> Any:
         """Return the handle of the actor with this name, and start that actor first if it does not exist. Blocks."""
-        while (handle := find(self.name)) is None:
+        while (handle := find_actor_handle(self.name)) is None:
             options = {**_ACTOR_OPTIONS, **self.options, "name": self.name}
-            recipe = Recipe(
-                _with_process_setup(self.kind), options, (actor_process.prepare, self.name, *arguments)
+            recipe = ActorStartRecipe(
+                _with_process_setup(self.actor_class),
+                options,
+                (actor_process.prepare_actor_process, self.name, *arguments),
             )
-            if self.name == ROUTING:  # it runs the restarter
-                handle = restarter.RAY.create(recipe._replace(options=options | {"max_restarts": -1}))
+            if self.name == ROUTING_ACTOR_NAME:  # it runs the restarter
+                handle = restarter.RAY_RESTARTER_BACKEND.create_actor(
+                    recipe._replace(options=options | {"max_restarts": -1})
+                )
             else:
-                handle = restarter.start(recipe)
+                handle = restarter.start_restartable_actor(recipe)
             if handle is not None:
                 break
         return handle
@@ -174,8 +178,8 @@ class NamedActor(NamedTuple):
 def _with_process_setup(kind: type) -> type:
     """Return a subclass of an actor class whose constructor first calls `prepare(name)` to set up the process.
 
-    `prepare` is a constructor argument, because other raylite releases unpickle the class too, and so it must not refer
-    to raylite's functions. See `compatibility`.
+    `prepare_actor_process` is a constructor argument, because other raylite releases unpickle the class too, and so it
+    must not refer to raylite's functions. See `compatibility`.
     """
     construct_base = cast("Any", kind).__init__
 
@@ -212,7 +216,7 @@ def forwarding_actor_class(service: type) -> type:
     return type(service.__name__, (), {"__init__": construct, "__repr__": describe, **methods})
 
 
-def options_for_node(node: str) -> dict[str, Any]:
+def options_pinned_to_node(node: str) -> dict[str, Any]:
     """Return actor options that confine an actor to one node."""
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=False)}
 
@@ -238,7 +242,7 @@ async def ensure_spare_worker(marker: Path, run_task: Callable[[], Awaitable[boo
         return
     now = time.time()
     touched = _modified_at(marker)
-    await asyncio.sleep(max(0.0, touched + SPARE_PROCESS_SECONDS - now))
+    await asyncio.sleep(max(0.0, touched + SPARE_WORKER_REQUEST_INTERVAL_SECONDS - now))
     if _modified_at(marker) != touched:
         return
     try:

@@ -11,9 +11,9 @@ import ray as _ray
 from ray.exceptions import RayActorError, RayError
 
 from raylite.actors.cluster import handle_cache, head, launch, nodes, restart_history
+from raylite.actors.cluster.actor_environment import ray_peers
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.ray_actors import to_raylite_error
-from raylite.actors.cluster.surroundings import ray_peers
 from raylite.actors.core import messages as m
 from raylite.actors.platform.executor import DaemonExecutor, to_daemon_thread
 from raylite.actors.ports.rpc import NOT_RUNNING_REASON, describe_actor
@@ -22,19 +22,19 @@ from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member
-from raylite.policies.system import NAMESPACE, REGISTRY, ROUTING
-from raylite.policies.versions import PROTOCOL
+from raylite.policies.system import RAY_NAMESPACE, REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.policies.versions import PROTOCOL_VERSION
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_lookup_executor: Final = DaemonExecutor(8, "raylite-lookup")
+_handle_lookup_executor: Final = DaemonExecutor(8, "raylite-lookup")
 """Threads that look up actor handles. A lookup blocks while Ray's head is down, and must not starve other work."""
-_registry_checks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]]] = {}
+_registry_hang_checks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]]] = {}
 """The running tasks that check whether the registry actor hangs, by event loop and actor handle."""
 
 
 async def call_process(
-    actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+    actor: str, method: str, *arguments: object, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
 ) -> Any:
     """Call a method of a named actor that has its own process. Raise the method's `Error`, or `Unreachable`.
 
@@ -43,14 +43,16 @@ async def call_process(
     try:
         async with asyncio.timeout(seconds):
             if (handle := handle_cache.cache.get(actor)) is None:
-                with head.watch.request():
+                with head.head_monitor.monitor_request():
                     handle = await asyncio.get_running_loop().run_in_executor(
-                        _lookup_executor, _look_up_handle, actor
+                        _handle_lookup_executor, _look_up_handle, actor
                     )
                 handle_cache.cache.put(actor, handle)
-            guard = {"protocol": PROTOCOL} if actor in (REGISTRY, ROUTING) else {}  # see `compatibility`
+            guard = (
+                {"protocol": PROTOCOL_VERSION} if actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME) else {}
+            )  # see `compatibility`
             reply = getattr(handle, method).remote(*arguments, **guard)
-            return await (_await_registry_reply(handle, reply) if actor == REGISTRY else reply)
+            return await (_await_registry_reply(handle, reply) if actor == REGISTRY_ACTOR_NAME else reply)
     except RayActorError as error:
         reason = f"the actor is not running or cannot be reached ({type(error).__name__})"
         raise Unreachable(describe_actor(actor), reason) from error
@@ -63,9 +65,9 @@ async def call_process(
 
 
 peers: Final = ray_peers(call_process)
-"""The `Peers` object through which this process calls raylite's actors by name."""
+"""The `PeerActorClient` object through which this process calls raylite's actors by name."""
 call: Final = peers.call
-"""Calls a method of a named actor, which may be a hosted primary or replica. See `Peers.call`."""
+"""Calls a method of a named actor, which may be a hosted primary or replica. See `PeerActorClient.call`."""
 
 
 def _look_up_handle(actor: str) -> Any:
@@ -77,9 +79,9 @@ def _look_up_handle(actor: str) -> Any:
             "Connect to raylite again.",
         )
     try:
-        return ray.get_actor(actor, namespace=NAMESPACE)
+        return ray.get_actor(actor, namespace=RAY_NAMESPACE)
     except ValueError:
-        plan = nodes.load_plan() if actor == REGISTRY else None
+        plan = nodes.load_registry_plan() if actor == REGISTRY_ACTOR_NAME else None
         if plan is None:
             raise Unreachable(describe_actor(actor), NOT_RUNNING_REASON) from None
         return launch.start_registry(plan, call_process)
@@ -93,39 +95,39 @@ async def _await_registry_reply(registry: Any, reply: Any) -> Any:
     waiting = asyncio.ensure_future(reply)
     try:
         while not (await asyncio.wait([waiting], timeout=limits.REGISTRY_WAIT_SECONDS))[0]:
-            check = _shared_hang_check(registry)  # it needs Ray's head, and the reply does not
+            check = _get_or_start_registry_hang_check(registry)  # it needs Ray's head, and the reply does not
             await asyncio.wait([waiting, check], return_when=asyncio.FIRST_COMPLETED)
             if check.done() and check.result():
                 raise Unreachable(
-                    describe_actor(REGISTRY), "the actor did not respond and has been restarted"
+                    describe_actor(REGISTRY_ACTOR_NAME), "the actor did not respond and has been restarted"
                 )
         return waiting.result()
     finally:
         waiting.cancel()
 
 
-def _shared_hang_check(registry: Any) -> asyncio.Task[bool]:
+def _get_or_start_registry_hang_check(registry: Any) -> asyncio.Task[bool]:
     """Return the task that checks whether the registry hangs, and start it if necessary.
 
     All waiting calls share the task. It outlives them, because a replacement must not stop midway.
     """
     key = asyncio.get_running_loop(), registry
-    if key not in _registry_checks:
-        _registry_checks[key] = asyncio.create_task(_check_registry(registry))
-        _registry_checks[key].add_done_callback(lambda _: _registry_checks.pop(key))
-    return _registry_checks[key]
+    if key not in _registry_hang_checks:
+        _registry_hang_checks[key] = asyncio.create_task(_try_replace_hung_registry(registry))
+        _registry_hang_checks[key].add_done_callback(lambda _: _registry_hang_checks.pop(key))
+    return _registry_hang_checks[key]
 
 
-async def _check_registry(registry: Any) -> bool:
+async def _try_replace_hung_registry(registry: Any) -> bool:
     """Replace the registry if it hangs. Return whether it was replaced."""
     try:
-        return await _replace_if_hung(registry)
+        return await _replace_registry_if_hung(registry)
     except Unreachable:  # Ray's head is down, so no actor could start
         return False
 
 
-async def _replace_if_hung(registry: Any) -> bool:
-    plan = await run_head_request(nodes.load_plan)
+async def _replace_registry_if_hung(registry: Any) -> bool:
+    plan = await run_head_request(nodes.load_registry_plan)
     if plan is None:
         return False
     # Most processes never need the supervisor. Importing it takes too long for an event loop.
@@ -135,7 +137,7 @@ async def _replace_if_hung(registry: Any) -> bool:
 
     async def responds() -> bool:
         with contextlib.suppress(RayError):  # another process has replaced the actor, or it has died
-            await registry.status.remote(protocol=PROTOCOL)
+            await registry.status.remote(protocol=PROTOCOL_VERSION)
         return True
 
     async def inspect(member: Member) -> object:
@@ -143,12 +145,14 @@ async def _replace_if_hung(registry: Any) -> bool:
         return decode_payload(await call_process(member.follower, "ask", request))
 
     def replace(failure: ActorFailure) -> None:
-        is_first = nodes.whereabouts(registry) == failure.process  # many callers can notice one hang
+        is_first = (
+            nodes.actor_process_state(registry) == failure.process_state
+        )  # many callers can notice one hang
         ray.kill(registry, no_restart=True)
-        launch.start_registry(plan, call_process, failure.process.node)
+        launch.start_registry(plan, call_process, failure.process_state.node)
         if is_first:
-            restarts.listeners.add(restart_history.add)  # this process may be a client
-            restarts.report(REGISTRY, failure.cause)
+            restarts.restart_listeners.add(restart_history.add)  # this process may be a client
+            restarts.report_restart(REGISTRY_ACTOR_NAME, failure.cause)
 
     detector = FailureDetector(launch.RayCluster(plan.settings, call_process), lambda: plan.sites)
     failure = await detect_registry_failure(detector, responds, plan.members, inspect)

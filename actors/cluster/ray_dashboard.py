@@ -11,7 +11,7 @@ import runpy
 import sys
 
 
-async def _skip(_module: object) -> None:
+async def _skip_usage_stats_task(_module: object) -> None:
     """Do nothing. This replaces the dashboard's usage statistics task.
 
     The task's module stays loaded, because the dashboard uses its routes.
@@ -20,7 +20,9 @@ async def _skip(_module: object) -> None:
 
 def main() -> None:
     """Disable the usage statistics task, then run Ray's dashboard script, whose path is the first argument."""
-    importlib.import_module("ray.dashboard.modules.usage_stats.usage_stats_head").UsageStatsHead.run = _skip
+    importlib.import_module(
+        "ray.dashboard.modules.usage_stats.usage_stats_head"
+    ).UsageStatsHead.run = _skip_usage_stats_task
     del sys.argv[0]
     runpy.run_path(sys.argv[0], run_name="__main__")
 

@@ -57,7 +57,7 @@ def node_environment(ip: str) -> dict[str, str]:
 
 
 @contextmanager
-def listening_on(ip: str) -> Generator[None]:
+def allow_node_ip(ip: str) -> Generator[None]:
     """Make Ray accept `ip` for a node that this process starts or joins inside the block.
 
     The setting is undone afterwards, because the process may join a multi-node cluster later.
@@ -74,7 +74,7 @@ def listening_on(ip: str) -> Generator[None]:
             os.environ[_MULTI_NODE_VARIABLE] = variable
 
 
-def joinable_address(address: str) -> str:
+def with_loopback_alias(address: str) -> str:
     """Spell a loopback "host:port" so that any Ray driver can join it. Return other addresses unchanged.
 
     Ray replaces exactly "127.0.0.1" and "localhost" with the machine's outward address, where a loopback
@@ -85,7 +85,7 @@ def joinable_address(address: str) -> str:
 
 
 def is_loopback_alias(address: str) -> bool:
-    """Return whether an address has the loopback spelling "127.0.0.01", which `joinable_address` produces."""
+    """Return whether an address has the loopback spelling "127.0.0.01", which `with_loopback_alias` produces."""
     return address.rpartition(":")[0] == _LOOPBACK_ALIAS
 
 
@@ -98,7 +98,7 @@ def _without_usage_stats(command: list[str]) -> list[str]:
 
 
 def _with_joinable_gcs_address(command: list[str]) -> list[str]:
-    """Return the raylet's command with a loopback `--gcs-address` spelled as `joinable_address` spells it.
+    """Return the raylet's command with a loopback `--gcs-address` spelled as `with_loopback_alias` spells it.
 
     `ray.init("auto")` reads the head's address from that command.
     """
@@ -108,7 +108,7 @@ def _with_joinable_gcs_address(command: list[str]) -> list[str]:
     return [part.replace(usual, alias) for part in command]
 
 
-def _without_port_wait(command: list[str]) -> list[str]:
+def _with_dashboard_agent_port(command: list[str]) -> list[str]:
     """Tell the raylet the HTTP port of its dashboard agent, if the agent's other ports are fixed too.
 
     The raylet exits if it has not learned a port from the agent within 15 s, which a busy machine can exceed.
@@ -120,15 +120,15 @@ def _without_port_wait(command: list[str]) -> list[str]:
     return [*command, f"--dashboard_agent_listen_port={port[1]}"]
 
 
-def adjusted_commands() -> AbstractContextManager[None]:
+def patch_ray_process_commands() -> AbstractContextManager[None]:
     """Adjust the commands of the dashboard and the raylet of a node that this process starts inside the block."""
-    return ray_private.adjusted_commands(
+    return ray_private.patch_process_commands(
         dashboard=_without_usage_stats,
-        raylet=lambda command: _without_port_wait(_with_joinable_gcs_address(command)),
+        raylet=lambda command: _with_dashboard_agent_port(_with_joinable_gcs_address(command)),
     )
 
 
 def main() -> None:
     """Run Ray's command line."""
-    with adjusted_commands():
+    with patch_ray_process_commands():
         ray_private.run_command_line()

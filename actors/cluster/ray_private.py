@@ -19,14 +19,14 @@ from uuid import UUID
 
 from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
-from raylite.policies.system import NAMESPACE
+from raylite.policies.system import RAY_NAMESPACE
 
-_NAMESPACE: Final = NAMESPACE.encode()
-_SHARED_UUID: Final = UUID(int=0)
+_NAMESPACE: Final = RAY_NAMESPACE.encode()
+_SHARED_TASK_DEFINITION_UUID: Final = UUID(int=0)
 
 
 @cache
-def _module(name: str) -> Any:
+def _import_private_ray_module(name: str) -> Any:
     try:
         return importlib.import_module(name)
     except ImportError as error:
@@ -43,28 +43,38 @@ def _module(name: str) -> Any:
 
 def kv_get(key: bytes) -> bytes | None:
     """Return the value of a key in raylite's namespace of the GCS key-value store, or None."""
-    value: bytes | None = _module("ray.experimental.internal_kv")._internal_kv_get(key, namespace=_NAMESPACE)
+    value: bytes | None = _import_private_ray_module("ray.experimental.internal_kv")._internal_kv_get(
+        key, namespace=_NAMESPACE
+    )
     return value
 
 
 def kv_put(key: bytes, value: bytes) -> None:
     """Set the value of a key in raylite's namespace of the GCS key-value store."""
-    _module("ray.experimental.internal_kv")._internal_kv_put(key, value, overwrite=True, namespace=_NAMESPACE)
+    _import_private_ray_module("ray.experimental.internal_kv")._internal_kv_put(
+        key, value, overwrite=True, namespace=_NAMESPACE
+    )
 
 
 def kv_delete(key: bytes) -> bool:
     """Delete a key in raylite's namespace, and return whether the key existed."""
-    return bool(_module("ray.experimental.internal_kv")._internal_kv_del(key, namespace=_NAMESPACE))
+    return bool(
+        _import_private_ray_module("ray.experimental.internal_kv")._internal_kv_del(key, namespace=_NAMESPACE)
+    )
 
 
 def kv_keys(prefix: bytes) -> list[bytes]:
     """Return the keys in raylite's namespace that start with `prefix`."""
-    return list(_module("ray.experimental.internal_kv")._internal_kv_list(prefix, namespace=_NAMESPACE))
+    return list(
+        _import_private_ray_module("ray.experimental.internal_kv")._internal_kv_list(
+            prefix, namespace=_NAMESPACE
+        )
+    )
 
 
-def put_package(uri: str, archive: bytes) -> None:
+def put_runtime_env_package(uri: str, archive: bytes) -> None:
     """Store a ZIP file under a `gcs://` URI that a `runtime_env` can name."""
-    _module("ray.experimental.internal_kv")._internal_kv_put(uri, archive)
+    _import_private_ray_module("ray.experimental.internal_kv")._internal_kv_put(uri, archive)
 
 
 # The cluster's state. Ray's public API for it needs the dashboard.
@@ -72,22 +82,28 @@ def put_package(uri: str, archive: bytes) -> None:
 
 def actor_record(handle: Any) -> dict[str, Any]:
     """Return Ray's record of an actor, which is empty if Ray has forgotten the actor."""
-    return dict(_module("ray._private.state").actors(handle._actor_id.hex()))
+    return dict(_import_private_ray_module("ray._private.state").actors(handle._actor_id.hex()))
 
 
 def actor_records() -> list[dict[str, Any]]:
     """Return Ray's records of all actors."""
-    return list(_module("ray._private.state").actors().values())
+    return list(_import_private_ray_module("ray._private.state").actors().values())
 
 
 def is_known_alive(handle: Any) -> bool:
     """Return whether Ray last told this process that the actor is alive. Never blocks."""
-    return bool(handle._get_local_state() == _module("ray.core.generated.gcs_pb2").ActorTableData.ALIVE)
+    return bool(
+        handle._get_local_state()
+        == _import_private_ray_module("ray.core.generated.gcs_pb2").ActorTableData.ALIVE
+    )
 
 
 def is_known_dead(handle: Any) -> bool:
     """Return whether Ray has told this process that the actor is dead. Ray does so only after a first call."""
-    return bool(handle._get_local_state() == _module("ray.core.generated.gcs_pb2").ActorTableData.DEAD)
+    return bool(
+        handle._get_local_state()
+        == _import_private_ray_module("ray.core.generated.gcs_pb2").ActorTableData.DEAD
+    )
 
 
 def actor_id(handle: Any) -> str:
@@ -95,12 +111,12 @@ def actor_id(handle: Any) -> str:
     return str(handle._actor_id.hex())
 
 
-def actor_death(hex_id: str) -> tuple[str, str] | None:
+def actor_death_reason(hex_id: str) -> tuple[str, str] | None:
     """Return why an actor died, as Ray's name for the reason and Ray's message, or None if it is not dead.
 
     If the actor's process exited, the reason is a `WorkerExitType`, such as `SYSTEM_ERROR`.
     """
-    record = _module("ray._private.state").actors(hex_id)
+    record = _import_private_ray_module("ray._private.state").actors(hex_id)
     if not record:
         return "FORGOTTEN", ""
     if record["State"] != "DEAD":
@@ -115,20 +131,25 @@ def actor_death(hex_id: str) -> tuple[str, str] | None:
     return exited[1] if exited else context.Reason.Name(context.reason), context.error_message
 
 
-def previous_death(hex_id: str) -> tuple[str, str] | None:
+def previous_actor_death_reason(hex_id: str) -> tuple[str, str] | None:
     """Return Ray's reason and message for the death of a restarted actor's previous process, or None."""
-    accessor, messages = _global_state_accessor(), _module("ray.core.generated.gcs_pb2")
-    raylet = _module("ray._raylet")
+    accessor, messages = _global_state_accessor(), _import_private_ray_module("ray.core.generated.gcs_pb2")
+    raylet = _import_private_ray_module("ray._raylet")
     record = messages.ActorTableData.FromString(accessor.get_actor_info(raylet.ActorID.from_hex(hex_id)))
     if not record.previous_incarnations:
         return None
     last = record.previous_incarnations[-1]
-    if not any(one["Alive"] and one["NodeID"] == last.node_id.hex() for one in _module("ray").nodes()):
+    if not any(
+        one["Alive"] and one["NodeID"] == last.node_id.hex()
+        for one in _import_private_ray_module("ray").nodes()
+    ):
         return "NODE_DIED", ""
     worker = messages.WorkerTableData.FromString(
         accessor.get_worker_info(raylet.WorkerID(last.worker_id)) or b""
     )
-    return _module("ray.core.generated.common_pb2").WorkerExitType.Name(worker.exit_type), worker.exit_detail
+    return _import_private_ray_module("ray.core.generated.common_pb2").WorkerExitType.Name(
+        worker.exit_type
+    ), worker.exit_detail
 
 
 def system_config() -> dict[str, Any]:
@@ -136,33 +157,33 @@ def system_config() -> dict[str, Any]:
     return dict(json.loads(_global_state_accessor().get_system_config()))
 
 
-def gcs_storage() -> str:
+def gcs_storage_type() -> str:
     """Return where the GCS keeps its state: `memory`, `redis` or `rocksdb`. Return "" if Ray does not say."""
-    kv = _module("ray.experimental.internal_kv")
+    kv = _import_private_ray_module("ray.experimental.internal_kv")
     return bytes(
         kv._internal_kv_get(b"extra_usage_tag_gcs_storage", namespace=b"usage_stats") or b""
     ).decode()
 
 
 def _global_state_accessor() -> Any:
-    return _module("ray._private.state").state._connect_and_get_accessor()
+    return _import_private_ray_module("ray._private.state").state._connect_and_get_accessor()
 
 
 def node_types() -> dict[str, str]:
     """Return the autoscaler's node type of each node, which is "" for a node that the autoscaler did not start."""
-    client = _module("ray._private.worker").global_worker.gcs_client
-    found = client.get_all_node_info(timeout=limits.CALL_SECONDS)
+    client = _import_private_ray_module("ray._private.worker").global_worker.gcs_client
+    found = client.get_all_node_info(timeout=limits.ACTOR_CALL_TIMEOUT_SECONDS)
     return {one.node_id.hex(): one.node_type_name for one in found.values()}
 
 
 def draining_nodes() -> dict[str, int]:
     """Return the deadline of each node that Ray drains, in milliseconds since 1970, or 0 if it has none."""
-    return dict(_module("ray._private.state").state.get_draining_nodes())
+    return dict(_import_private_ray_module("ray._private.state").state.get_draining_nodes())
 
 
 def share_task_definition(task: Any) -> None:
     """Make Ray store a remote function once. Otherwise each `ray.remote` call adds a copy to the GCS."""
-    task._uuid = _SHARED_UUID
+    task._uuid = _SHARED_TASK_DEFINITION_UUID
 
 
 # This process's connection
@@ -176,30 +197,30 @@ def is_ray_client() -> bool:
 
 def reread_settings() -> None:
     """Make Ray read its `RAY_*` settings from the environment again. Call this only before `ray.init`."""
-    _module("ray._raylet").Config.initialize("")
+    _import_private_ray_module("ray._raylet").Config.initialize("")
 
 
-def reread_token() -> None:
+def reread_auth_token() -> None:
     """Make Ray read its authentication mode and token from the environment again."""
     reread_settings()
-    _module("ray._raylet").AuthenticationTokenLoader.instance().reset_cache()
+    _import_private_ray_module("ray._raylet").AuthenticationTokenLoader.instance().reset_cache()
 
 
 def cluster_token() -> str:
     """Return the Ray cluster's token, or "" if authentication is off. A token file can exist in either case."""
-    loader = _module("ray._raylet").AuthenticationTokenLoader.instance()
+    loader = _import_private_ray_module("ray._raylet").AuthenticationTokenLoader.instance()
     return str(loader.get_raw_token(ignore_auth_mode=False) or "")
 
 
 def resolve_address(address: str) -> str:
     """Return the "host:port" that Ray connects to when it is given `address`."""
-    return str(_module("ray._private.services").canonicalize_bootstrap_address(address))
+    return str(_import_private_ray_module("ray._private.services").canonicalize_bootstrap_address(address))
 
 
 @contextmanager
 def override_constant(name: str, value: object) -> Generator[None]:
     """Override a setting that Ray read from the environment when it was imported, inside the block."""
-    constants = _module("ray._private.ray_constants")
+    constants = _import_private_ray_module("ray._private.ray_constants")
     previous = getattr(constants, name)
     setattr(constants, name, value)
     try:
@@ -212,12 +233,12 @@ def override_constant(name: str, value: object) -> Generator[None]:
 
 
 @contextmanager
-def adjusted_commands(**adjustments: Callable[[list[str]], list[str]]) -> Generator[None]:
+def patch_process_commands(**adjustments: Callable[[list[str]], list[str]]) -> Generator[None]:
     """Rewrite the command lines of the processes that Ray starts inside the block.
 
     Each keyword is a Ray process type, such as `raylet`, and its value is the function that rewrites the command.
     """
-    services = _module("ray._private.services")
+    services = _import_private_ray_module("ray._private.services")
     start = services.start_ray_process
 
     def start_process(command: list[str], process_type: str, *args: object, **options: object) -> object:
@@ -237,4 +258,4 @@ def has_node_started(temp_dir: str) -> bool:
 
 def run_command_line() -> None:
     """Run the `ray` command in this process."""
-    _module("ray.scripts.scripts").main()
+    _import_private_ray_module("ray.scripts.scripts").main()

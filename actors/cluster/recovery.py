@@ -18,12 +18,14 @@ from raylite.actors.cold.recovery import archive_recovery_entry, plan_recovery
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Corrupt, NotAllowed
-from raylite.policies.system import RECORD_VERSION, SystemRecord
+from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
 
 
-def begin(directory: DataDirectory, address: str, disks: Iterable[DirectoryContents]) -> SystemRecord:
+def begin_system_recovery(
+    directory: DataDirectory, address: str, disks: Iterable[DirectoryContents]
+) -> SystemRecord:
     """Begin a recovery from the cold storage at `address`: store and return the new system's `SystemRecord`.
 
     A record that an earlier attempt left here or in `disks` is reused. After an error, nothing was changed. The
@@ -34,11 +36,11 @@ def begin(directory: DataDirectory, address: str, disks: Iterable[DirectoryConte
         Corrupt: The store has no catalogue.
     """
     held = (directory.read_contents(), *disks)
-    begun = next((one.record for one in held if one.record and one.record.rebuilt), None)
-    _check_no_other_system(held, begun)
+    begun = next((one.system_record for one in held if one.system_record and one.system_record.rebuilt), None)
+    _check_no_files_of_other_system(held, begun)
     if begun is None:
-        begun = _successor_record(address)
-        directory.set_cold_address(address)
+        begun = _build_recovered_system_record(address)
+        directory.set_cold_storage_address(address)
     directory.store_metadata(begun, None, 0)
     return begun
 
@@ -50,36 +52,36 @@ def take_over_cold_storage(record: SystemRecord, address: str) -> None:
     """
     assert record.rebuilt is not None, "the system was rebuilt from a store"
     mark = OwnerMarker(record.system_id, record.registry_id)
-    marker.take_over(open_store(address), mark, record.predecessor)
+    marker.take_over_store(open_store(address), mark, record.predecessor)
     archive = open_archive(address, record.system_id, record.registry_id)
     archive_recovery_entry(archive, record.rebuilt, SnapshotUpload(token_hex(8), boottime))
 
 
-def unlisted_databases(address: str, known: Iterable[str]) -> list[str]:
+def databases_missing_from_catalogue(address: str, known: Iterable[str]) -> list[str]:
     """Return the ids of the databases that have objects in cold storage and are not in `known`."""
-    found = {one.name.split("/")[1] for one in open_store(address).list(names.DATABASES)}
+    found = {one.name.split("/")[1] for one in open_store(address).list(names.DATABASES_FOLDER)}
     return sorted(found.difference(known))
 
 
-def _successor_record(address: str) -> SystemRecord:
+def _build_recovered_system_record(address: str) -> SystemRecord:
     store = open_store(address)
-    owner = marker.read(store)
+    owner = marker.read_store_owner(store)
     if not owner.registry_id:
         raise Corrupt(
             "cold storage",
-            f"marker file `{marker.NAME}`",
+            f"marker file `{marker.FIRST_MARKER_NAME}`",
             "the file does not say where the catalogue of databases is stored",
         )
     rebuilt = plan_recovery(Archive(store, owner.registry_id))
-    if rebuilt.bookmark == str(origin(owner.registry_id)):
+    if rebuilt.bookmark == str(initial_bookmark(owner.registry_id)):
         raise Corrupt(
             "cold storage",
-            names.folder(owner.registry_id),
+            names.archive_folder(owner.registry_id),
             "the catalogue of databases is missing, because it was never uploaded",
             "Recover from a backup, or from the followers' disks with `raylite up`.",
         )
     return SystemRecord(
-        RECORD_VERSION,
+        SYSTEM_RECORD_VERSION,
         token_hex(16),
         owner.registry_id,
         token_hex(32),
@@ -88,7 +90,7 @@ def _successor_record(address: str) -> SystemRecord:
     )
 
 
-def _check_no_other_system(held: Iterable[DirectoryContents], begun: SystemRecord | None) -> None:
+def _check_no_files_of_other_system(held: Iterable[DirectoryContents], begun: SystemRecord | None) -> None:
     """Raise `NotAllowed` if a data directory has files of any system but `begun`, the one being recovered.
 
     Such files may have newer writes than cold storage.
@@ -96,7 +98,7 @@ def _check_no_other_system(held: Iterable[DirectoryContents], begun: SystemRecor
     own = begun.system_id if begun else ""
     for one in held:
         owners = [journal.system_id for journal in one.journals]
-        owners += [one.record.system_id] if one.record else []
+        owners += [one.system_record.system_id] if one.system_record else []
         others = sorted({owner for owner in owners if owner != own})
         if others:
             journals = sum(journal.system_id != own for journal in one.journals)

@@ -11,11 +11,11 @@ from ray.exceptions import RayError
 
 from raylite.actors.cluster import ray_private
 from raylite.actors.platform.executor import DaemonExecutor
-from raylite.policies.restarts import Restart, recent_restarts, with_restart
+from raylite.policies.restarts import Restart, history_with_restart, recent_restarts
 
-_KEY: Final = b"restarts"
-_DECODER: Final = msgspec.msgpack.Decoder(tuple[Restart, ...])
-_writer: Final = DaemonExecutor(1, "raylite-restarts")
+_HISTORY_GCS_KEY: Final = b"restarts"
+_HISTORY_DECODER: Final = msgspec.msgpack.Decoder(tuple[Restart, ...])
+_store_executor: Final = DaemonExecutor(1, "raylite-restarts")
 """The thread that stores restarts. With a single one, a process cannot overwrite its own entries.
 
 Two processes can still overwrite each other's, but the log has every restart.
@@ -24,15 +24,15 @@ Two processes can still overwrite each other's, but the log has every restart.
 
 def read() -> tuple[Restart, ...]:
     """Return the recent restarts, newest first. Blocks."""
-    stored = ray_private.kv_get(_KEY)
-    return recent_restarts(_DECODER.decode(stored), time.time()) if stored else ()
+    stored = ray_private.kv_get(_HISTORY_GCS_KEY)
+    return recent_restarts(_HISTORY_DECODER.decode(stored), time.time()) if stored else ()
 
 
 def add(restart: Restart) -> None:
     """Append an actor's restart to the history in the GCS, on a background thread."""
-    _writer.submit(_store, restart)
+    _store_executor.submit(_store_restart, restart)
 
 
-def _store(restart: Restart) -> None:
+def _store_restart(restart: Restart) -> None:
     with contextlib.suppress(RayError):
-        ray_private.kv_put(_KEY, msgspec.msgpack.encode(with_restart(read(), restart)))
+        ray_private.kv_put(_HISTORY_GCS_KEY, msgspec.msgpack.encode(history_with_restart(read(), restart)))

@@ -25,29 +25,29 @@ from ray.exceptions import ActorAlreadyExistsError, RayError
 from raylite.actors.cluster import job_environment, ray_private
 from raylite.actors.platform import log, machine
 from raylite.policies.backoff import Backoff
-from raylite.policies.restarts import RestartCause, cause_of_death
-from raylite.policies.system import NAMESPACE
+from raylite.policies.restarts import RestartCause, restart_cause_of_ray_death
+from raylite.policies.system import RAY_NAMESPACE
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_RECIPE_KEY_PREFIX: Final = "recipe/"
+_ACTOR_RECIPE_KEY_PREFIX: Final = "recipe/"
 _DEATH_CHECK_SECONDS: Final = 0.04
 """The interval between checks for dead actors. A check reads locally cached states, and sends no request."""
 _RECIPE_SCAN_SECONDS: Final = 0.5
 """The interval at which the restarter reads the GCS to find newly started actors to watch."""
-BACKOFF: Final = Backoff(0.5, 30.0)
+RESTART_BACKOFF: Final = Backoff(0.5, 30.0)
 """Delays of the restarts of an actor that keeps failing soon after its start. Its first restart is immediate."""
-HEALTHY_SECONDS: Final = 2.0
+FAILURE_RESET_SECONDS: Final = 2.0
 """Time for which an actor must run before its earlier failures are forgotten."""
 
 
-class Recipe(NamedTuple):
+class ActorStartRecipe(NamedTuple):
     """The class, Ray options and constructor arguments with which an actor is started and restarted.
 
     `options` includes the actor's name, but no `runtime_env`.
     """
 
-    kind: type
+    actor_class: type
     options: dict[str, Any]
     arguments: tuple[object, ...]
 
@@ -55,25 +55,25 @@ class Recipe(NamedTuple):
 class RestarterBackend(Protocol):
     """The Ray operations that `Restarter` uses. All but `is_known_alive` and `is_known_dead` block."""
 
-    def keys(self, prefix: bytes) -> list[bytes]:
+    def kv_keys(self, prefix: bytes) -> list[bytes]:
         """Return the keys in the GCS that start with `prefix`."""
 
-    def get(self, key: bytes) -> bytes | None:
+    def kv_get(self, key: bytes) -> bytes | None:
         """Return the value of a key in the GCS, or None."""
 
-    def put(self, key: bytes, value: bytes) -> None:
+    def kv_put(self, key: bytes, value: bytes) -> None:
         """Set the value of a key in the GCS."""
 
-    def delete(self, key: bytes) -> bool:
+    def kv_delete(self, key: bytes) -> bool:
         """Delete a key in the GCS, and return whether the key existed."""
 
-    def create(self, recipe: Recipe) -> Any:
+    def create_actor(self, recipe: ActorStartRecipe) -> Any:
         """Start an actor and return its handle. Return None if another actor has the name."""
 
-    def follow(self, name: str) -> Any:
+    def watch_actor(self, name: str) -> Any:
         """Subscribe to the named actor's state changes, and return its handle. Return None if it does not exist."""
 
-    def id_of(self, handle: Any) -> str:
+    def actor_id(self, handle: Any) -> str:
         """Return the hexadecimal id of a handle's actor."""
 
     def is_known_alive(self, handle: Any) -> bool:
@@ -82,46 +82,46 @@ class RestarterBackend(Protocol):
     def is_known_dead(self, handle: Any) -> bool:
         """Return whether Ray has told this process that the actor is dead."""
 
-    def death(self, actor_id: str) -> tuple[str, str] | None:
+    def death_reason(self, actor_id: str) -> tuple[str, str] | None:
         """Return Ray's reason and message for an actor's death, or None if the actor is not dead."""
 
-    def kill(self, handle: Any) -> None:
+    def kill_actor(self, handle: Any) -> None:
         """Kill an actor."""
 
 
 class RayRestarterBackend:
     """Implements the restarter's port `RestarterBackend` with Ray."""
 
-    keys, get = staticmethod(ray_private.kv_keys), staticmethod(ray_private.kv_get)
-    put, delete = staticmethod(ray_private.kv_put), staticmethod(ray_private.kv_delete)
-    id_of, death = staticmethod(ray_private.actor_id), staticmethod(ray_private.actor_death)
+    kv_keys, kv_get = staticmethod(ray_private.kv_keys), staticmethod(ray_private.kv_get)
+    kv_put, kv_delete = staticmethod(ray_private.kv_put), staticmethod(ray_private.kv_delete)
+    actor_id, death_reason = staticmethod(ray_private.actor_id), staticmethod(ray_private.actor_death_reason)
     is_known_alive = staticmethod(ray_private.is_known_alive)
     is_known_dead = staticmethod(ray_private.is_known_dead)
 
-    def create(self, recipe: Recipe) -> Any:
+    def create_actor(self, recipe: ActorStartRecipe) -> Any:
         """Start an actor with the system's `runtime_env`. Return None if another actor has the name."""
         # The `runtime_env` depends on the creating process, and may name a package that Ray has deleted since.
-        options = job_environment.actor_options() | recipe.options
+        options = job_environment.runtime_env_actor_options() | recipe.options
         try:
-            return _actor_class(recipe.kind).options(**options).remote(*recipe.arguments)
+            return _actor_class(recipe.actor_class).options(**options).remote(*recipe.arguments)
         except ActorAlreadyExistsError:
             return None
 
-    def follow(self, name: str) -> Any:
+    def watch_actor(self, name: str) -> Any:
         """Return the named actor's handle, and subscribe to its state. Return None if no actor has the name."""
         try:
-            handle = ray.get_actor(name, namespace=NAMESPACE)
+            handle = ray.get_actor(name, namespace=RAY_NAMESPACE)
         except ValueError:
             return None
         handle.__ray_ready__.remote()  # Ray sends an actor's state only to the processes that have called it
         return handle
 
-    def kill(self, handle: Any) -> None:
+    def kill_actor(self, handle: Any) -> None:
         """Kill a handle's actor."""
         ray.kill(handle)
 
 
-RAY: Final[RestarterBackend] = RayRestarterBackend()
+RAY_RESTARTER_BACKEND: Final[RestarterBackend] = RayRestarterBackend()
 
 
 @lru_cache(maxsize=64)
@@ -130,32 +130,36 @@ def _actor_class(kind: type) -> Any:
     return ray.remote(kind)
 
 
-def start(recipe: Recipe, actors: RestarterBackend = RAY) -> Any:
+def start_restartable_actor(
+    recipe: ActorStartRecipe, actors: RestarterBackend = RAY_RESTARTER_BACKEND
+) -> Any:
     """Start an actor that is restarted after a failure. Return None if another actor has the name. Blocks."""
-    handle = actors.create(recipe)
+    handle = actors.create_actor(recipe)
     if handle is not None:
-        key = f"{_RECIPE_KEY_PREFIX}{recipe.options['name']}/{actors.id_of(handle)}"
-        actors.put(key.encode(), cloudpickle.dumps(recipe))
+        key = f"{_ACTOR_RECIPE_KEY_PREFIX}{recipe.options['name']}/{actors.actor_id(handle)}"
+        actors.kv_put(key.encode(), cloudpickle.dumps(recipe))
     return handle
 
 
-def cancel(name: str, actors: RestarterBackend = RAY) -> None:
+def cancel_restart(name: str, actors: RestarterBackend = RAY_RESTARTER_BACKEND) -> None:
     """Keep the named actor from being restarted, even if it has died already. Blocks."""
-    for key in actors.keys(f"{_RECIPE_KEY_PREFIX}{name}/".encode()):
-        actors.delete(key)
+    for key in actors.kv_keys(f"{_ACTOR_RECIPE_KEY_PREFIX}{name}/".encode()):
+        actors.kv_delete(key)
 
 
-def names_with_recipe(prefix: str, actors: RestarterBackend = RAY) -> set[str]:
+def restartable_actor_names(prefix: str, actors: RestarterBackend = RAY_RESTARTER_BACKEND) -> set[str]:
     """Return the names, starting with `prefix`, of the actors that are registered for automatic restart.
 
     Unlike Ray's list of actors, the result includes dead actors that await their restart.
     """
-    return {_parse_recipe_key(key)[0] for key in actors.keys(f"{_RECIPE_KEY_PREFIX}{prefix}".encode())}
+    return {
+        _parse_recipe_key(key)[0] for key in actors.kv_keys(f"{_ACTOR_RECIPE_KEY_PREFIX}{prefix}".encode())
+    }
 
 
-def has_recipe(name: str, actors: RestarterBackend = RAY) -> bool:
+def is_restartable(name: str, actors: RestarterBackend = RAY_RESTARTER_BACKEND) -> bool:
     """Return whether the named actor runs or awaits its restart. Blocks."""
-    return bool(actors.keys(f"{_RECIPE_KEY_PREFIX}{name}/".encode()))
+    return bool(actors.kv_keys(f"{_ACTOR_RECIPE_KEY_PREFIX}{name}/".encode()))
 
 
 @dataclass(slots=True)
@@ -166,7 +170,7 @@ class _WatchedProcess:
     """
 
     handle: Any
-    alive_at: float | None = None
+    first_seen_alive_at: float | None = None
     restart_at: float | None = None
 
 
@@ -181,9 +185,11 @@ class Restarter:
     """
 
     def __init__(
-        self, report: Callable[[str, RestartCause, str], None], actors: RestarterBackend = RAY
+        self,
+        report: Callable[[str, RestartCause, str], None],
+        actors: RestarterBackend = RAY_RESTARTER_BACKEND,
     ) -> None:
-        self._report, self._backend = report, actors
+        self._on_restart, self._backend = report, actors
         self._watched_processes: dict[bytes, _WatchedProcess] = {}
         self._failure_counts: dict[str, int] = {}
 
@@ -191,15 +197,15 @@ class Restarter:
         """Watch for dead actors and restart them, forever. Blocks while Ray's head node is down."""
         while True:
             with contextlib.suppress(RayError):  # the next scan repeats what was left undone
-                self.scan_recipes()
+                self.refresh_watched_actors()
             for _ in range(round(_RECIPE_SCAN_SECONDS / _DEATH_CHECK_SECONDS)):
                 time.sleep(_DEATH_CHECK_SECONDS)
                 with contextlib.suppress(RayError):
-                    self.check()
+                    self.restart_dead_actors()
 
-    def scan_recipes(self) -> None:
+    def refresh_watched_actors(self) -> None:
         """Start watching the actors that were newly registered in the GCS, and restart those that are already dead."""
-        keys = self._backend.keys(_RECIPE_KEY_PREFIX.encode())
+        keys = self._backend.kv_keys(_ACTOR_RECIPE_KEY_PREFIX.encode())
         self._watched_processes = {
             key: self._watched_processes[key] for key in keys if key in self._watched_processes
         }
@@ -208,57 +214,64 @@ class Restarter:
         for key in keys:
             if key not in self._watched_processes:
                 name, actor_id = _parse_recipe_key(key)
-                handle = self._backend.follow(name)
-                is_same = handle is not None and self._backend.id_of(handle) == actor_id
+                handle = self._backend.watch_actor(name)
+                is_same = handle is not None and self._backend.actor_id(handle) == actor_id
                 self._watched_processes[key] = _WatchedProcess(handle if is_same else None)
-        self.check()
+        self.restart_dead_actors()
 
-    def check(self) -> None:
+    def restart_dead_actors(self) -> None:
         """Restart each watched actor that Ray has reported dead, once its backoff delay has passed."""
         now = machine.boottime()
         for key, one in [*self._watched_processes.items()]:
             if one.handle is None or self._backend.is_known_dead(one.handle):
                 if now >= (one.restart_at or 0.0):
                     self._handle_death(key, one, now)
-            elif one.alive_at is None and self._backend.is_known_alive(one.handle):
-                one.alive_at = now
+            elif one.first_seen_alive_at is None and self._backend.is_known_alive(one.handle):
+                one.first_seen_alive_at = now
 
     def _count_failure(self, name: str, *, is_first: bool) -> float:
         """Count a failure of an actor, and return the delay of its restart in seconds."""
         earlier = 0 if is_first else self._failure_counts.get(name, 0)
         self._failure_counts[name] = earlier + 1
-        return BACKOFF.delay(earlier - 1, machine.here.random()) if earlier else 0.0
+        return (
+            RESTART_BACKOFF.delay_seconds(earlier - 1, machine.current_machine.random()) if earlier else 0.0
+        )
 
     def _handle_death(self, key: bytes, process: _WatchedProcess, now: float) -> None:
         name, actor_id = _parse_recipe_key(key)
-        death = self._backend.death(actor_id)
+        death = self._backend.death_reason(actor_id)
         if death is None:  # the GCS has freed the name, but has not recorded the death yet
             del self._watched_processes[key]  # the next scan looks again
             return
         reason, message = death
-        cause = cause_of_death(reason)
+        cause = restart_cause_of_ray_death(reason)
         if cause and process.restart_at is None:
-            has_run = process.alive_at is not None and now - process.alive_at >= HEALTHY_SECONDS
+            has_run = (
+                process.first_seen_alive_at is not None
+                and now - process.first_seen_alive_at >= FAILURE_RESET_SECONDS
+            )
             process.restart_at = now + self._count_failure(name, is_first=has_run)
             if now < process.restart_at:
                 return
-        recipe = self._backend.get(key) if cause else None
-        successor = self._start(name, recipe) if recipe else None
+        recipe = self._backend.kv_get(key) if cause else None
+        successor = self._start_from_recipe(name, recipe) if recipe else None
         # A successor comes first, so that a crash of this process cannot lose the recipe.
-        is_wanted = self._backend.delete(key)
+        is_wanted = self._backend.kv_delete(key)
         del self._watched_processes[key]
         if successor is not None and not is_wanted:
-            self._backend.kill(successor)  # `cancel` came in between, and may have missed the successor
+            self._backend.kill_actor(
+                successor
+            )  # `cancel_restart` came in between, and may have missed the successor
         elif cause and is_wanted:
-            self._report(name, cause, message)
+            self._on_restart(name, cause, message)
 
-    def _start(self, name: str, recipe: bytes) -> Any:
+    def _start_from_recipe(self, name: str, recipe: bytes) -> Any:
         """Start an actor from its pickled recipe, and return its handle or None.
 
         A recipe that does not work here, such as a gateway's on a node without its packages, is logged and given up.
         """
         try:
-            return start(cast("Recipe", cloudpickle.loads(recipe)), self._backend)
+            return start_restartable_actor(cast("ActorStartRecipe", cloudpickle.loads(recipe)), self._backend)
         except RayError:
             raise
         except Exception as error:  # noqa: BLE001 - each new restarter would crash on this recipe too
@@ -269,5 +282,5 @@ class Restarter:
 
 
 def _parse_recipe_key(key: bytes) -> tuple[str, str]:
-    name, _, actor_id = key.decode().removeprefix(_RECIPE_KEY_PREFIX).rpartition("/")
+    name, _, actor_id = key.decode().removeprefix(_ACTOR_RECIPE_KEY_PREFIX).rpartition("/")
     return name, actor_id

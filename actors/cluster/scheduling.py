@@ -9,17 +9,17 @@ from typing import Any
 from raylite.actors.cluster import nodes
 from raylite.policies.errors import Unreachable
 from raylite.policies.placement.storage_nodes import ranked_node_groups, serving_nodes
-from raylite.policies.system import STORAGE_LABEL, FollowerSite, Node, NodeSuitability
+from raylite.policies.system import STORAGE_NODE_LABEL, FollowerLocation, Node, NodeSuitability
 
 
-def options_for_held_nodes(
+def actor_placement_options(
     region: str = "",
     avoid: str = "",
     *,
     strictly: bool = False,
     node: str = "",
     off_head: bool = True,
-    sites: Sequence[FollowerSite] = (),
+    sites: Sequence[FollowerLocation] = (),
 ) -> dict[str, Any]:
     """Return Ray scheduling options that confine an actor to the nodes that have a follower. Blocks.
 
@@ -38,7 +38,7 @@ def options_for_held_nodes(
     Raises:
         Unreachable: The cluster has no node that raylite may use.
     """
-    plan, alive, incompatible = nodes.load_plan(), nodes.live_nodes(), nodes.incompatible_nodes()
+    plan, alive, incompatible = nodes.load_registry_plan(), nodes.live_nodes(), nodes.incompatible_nodes()
     held = {site.node for site in sites or (plan.sites if plan else ())}
     alive = [one for one in alive if one.id not in incompatible] or alive
     serving = serving_nodes(alive, held, labelled=plan is not None and plan.goal.labelled)
@@ -55,7 +55,7 @@ def options_for_held_nodes(
 
 def storage_nodes() -> list[Node]:
     """Return the live nodes that have a follower, except draining and excluded ones if possible. Blocks."""
-    plan, alive = nodes.load_plan(), nodes.live_nodes()
+    plan, alive = nodes.load_registry_plan(), nodes.live_nodes()
     held = {site.node for site in plan.sites} if plan else set[str]()
     kept = [one for one in alive if one.id in held and one.suitability < NodeSuitability.EXCLUDED]
     return kept or serving_nodes(alive, held)
@@ -66,9 +66,9 @@ def no_usable_node_error() -> Unreachable:
     return Unreachable(
         "the Ray cluster",
         "the cluster has no live node that raylite may use",
-        f"Start a node with the label {STORAGE_LABEL}=true. See docs/operations/nodes.md.",
+        f"Start a node with the label {STORAGE_NODE_LABEL}=true. See docs/operations/nodes.md.",
     )
 
 
 def _label_selector(group: Sequence[Node]) -> dict[str, str]:
-    return {nodes.NODE_LABEL: f"in({','.join(sorted(one.id for one in group))})"}
+    return {nodes.NODE_ID_LABEL: f"in({','.join(sorted(one.id for one in group))})"}

@@ -13,50 +13,50 @@ import msgspec
 
 from raylite.actors.cluster import nodes, ray_actors
 from raylite.actors.cluster.scheduling import no_usable_node_error
-from raylite.actors.ports.cluster import DiskSurvey
+from raylite.actors.ports.cluster import DiskScanResult
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.followers import place_followers
 from raylite.policies.placement.storage_nodes import (
+    ALL_USEFUL_NODES,
     EMPTY_NODE_GOAL,
-    FULL_GROWTH,
-    HELD_NODES_SCOPE,
-    NodeGrowth,
-    SurveyScope,
-    next_goal,
-    nodes_to_take,
+    SCAN_FOLLOWER_NODES_ONLY,
+    ExtraNodeRequest,
+    JournalScanScope,
+    nodes_for_new_followers,
+    updated_node_goal,
     usable_nodes,
 )
 from raylite.policies.system import (
-    STORAGE_LABEL,
-    FollowerSite,
+    STORAGE_NODE_LABEL,
+    FollowerLocation,
     Node,
-    NodeGoal,
     Settings,
+    StorageNodeGoal,
     SystemRecord,
     follower_name,
     follower_number,
 )
 
-Disks = Mapping[str, DirectoryContents]
+DirectoryContentsByNode = Mapping[str, DirectoryContents]
 """The contents of each node's data directory, by node id. Nodes that could not be scanned are missing."""
-_UNUSED_WORKERS_WARNING = (
+_UNUSED_AUTOSCALED_NODES_WARNING = (
     "raylite did not take the workers that Ray's autoscaler manages, so it may tolerate the loss of fewer nodes. "
-    f"To store data there, run `raylite rebalance`, or give the storage nodes the label {STORAGE_LABEL}=true."
+    f"To store data there, run `raylite rebalance`, or give the storage nodes the label {STORAGE_NODE_LABEL}=true."
 )
 
 
-def choose_sites(
+def choose_follower_sites(
     nodes: Sequence[Node],
-    disks: Disks,
-    known: Iterable[FollowerSite],
+    disks: DirectoryContentsByNode,
+    known: Iterable[FollowerLocation],
     virtual: Sequence[str],
     *,
     spare: bool = False,
-    goal: NodeGoal = EMPTY_NODE_GOAL,
-    growth: NodeGrowth = FULL_GROWTH,
-) -> tuple[FollowerSite, ...]:
+    goal: StorageNodeGoal = EMPTY_NODE_GOAL,
+    growth: ExtraNodeRequest = ALL_USEFUL_NODES,
+) -> tuple[FollowerLocation, ...]:
     """Assign followers to nodes: one for each existing journal, one on each added node, and at least five in all.
 
     A known follower whose journal is on none of these disks stays where it was started, if that node is in `disks`.
@@ -68,8 +68,8 @@ def choose_sites(
         known: Where the followers were before.
         virtual: The regions that share one node.
         spare: Whether to make up for followers that are not placed. Otherwise they count, since they may return.
-        goal: See `NodeGoal`.
-        growth: See `NodeGrowth`.
+        goal: See `StorageNodeGoal`.
+        growth: See `ExtraNodeRequest`.
 
     Raises:
         Corrupt: Two disks have the journal of one follower, and it is not known which of them the follower uses.
@@ -77,24 +77,29 @@ def choose_sites(
     before, alive = tuple(known), {node.id for node in nodes}
     unavailable = alive - disks.keys()
     usable = {node.id for node in usable_nodes(nodes, labelled=goal.labelled)}
-    homes = _journal_nodes(disks, {site.follower: site.node for site in before}, usable)
+    homes = _choose_node_for_each_journal(disks, {site.follower: site.node for site in before}, usable)
     starting = {follower_number(site.follower): site.node for site in before if site.node in disks}
     draining = {node.id for node in nodes if node.draining} & unavailable
     running = {follower_number(site.follower) for site in before if site.node in draining}
     homes = {number: node for number, node in (starting | homes).items() if number not in running}
     held = {*homes.values(), *(site.node for site in before if site.node in alive)}
-    held |= {node.id for node in nodes_to_take(nodes, held, goal, growth, unavailable)}
+    held |= {node.id for node in nodes_for_new_followers(nodes, held, goal, growth, unavailable)}
     first_new = next_follower_number(disks, before)
     absent = 0 if spare else first_new - len(homes)
     chosen = [node for node in nodes if node.id in held - unavailable]
     sites = place_followers(chosen, homes, first_new, FOLLOWERS - absent)
-    return tuple(_in_virtual_region(site, virtual) for site in sites) if virtual else sites
+    return tuple(_assign_simulated_region(site, virtual) for site in sites) if virtual else sites
 
 
-def sites_at_start(
-    nodes: Sequence[Node], disks: Disks, virtual: Sequence[str], *, spare: bool, take_autoscaled: bool
-) -> tuple[tuple[FollowerSite, ...], NodeGoal]:
-    """Return the followers' nodes and the target number of nodes for a starting system. See `choose_sites`.
+def choose_follower_sites_at_startup(
+    nodes: Sequence[Node],
+    disks: DirectoryContentsByNode,
+    virtual: Sequence[str],
+    *,
+    spare: bool,
+    take_autoscaled: bool,
+) -> tuple[tuple[FollowerLocation, ...], StorageNodeGoal]:
+    """Return the followers' nodes and the target number of nodes for a starting system. See `choose_follower_sites`.
 
     A program may start raylite while the autoscaler's workers exist only for that program's tasks. Such workers
     therefore get followers only if no other node is usable, or if `take_autoscaled` is set, as it is when an operator
@@ -103,24 +108,28 @@ def sites_at_start(
     Raises:
         Unreachable: raylite may use no node.
     """
-    sites = choose_sites(nodes, disks, (), virtual, spare=spare)
+    sites = choose_follower_sites(nodes, disks, (), virtual, spare=spare)
     optional = {
-        node.id for node in nodes if node.autoscaled and not node.storage and not disks[node.id].journals
+        node.id
+        for node in nodes
+        if node.autoscaled and not node.storage_label and not disks[node.id].journals
     }
     has_others = any(node.id not in optional for node in usable_nodes(nodes))
     if not take_autoscaled and has_others and any(site.node in optional for site in sites):
         others = {node: one for node, one in disks.items() if node not in optional}
-        sites = choose_sites(nodes, others, (), virtual, spare=spare)
-        warnings.warn(_UNUSED_WORKERS_WARNING, RuntimeWarning, stacklevel=2)
+        sites = choose_follower_sites(nodes, others, (), virtual, spare=spare)
+        warnings.warn(_UNUSED_AUTOSCALED_NODES_WARNING, RuntimeWarning, stacklevel=2)
     if not sites:
         raise no_usable_node_error()
     held = {site.node for site in sites}
-    goal = next_goal(nodes, held)
+    goal = updated_node_goal(nodes, held)
     absent = max(0, FOLLOWERS - len(sites))  # nodes with empty disks may replace their nodes later
     return sites, msgspec.structs.replace(goal, count=goal.count + absent)
 
 
-def scan_at_start(data_dir: str, failed: dict[str, str]) -> tuple[list[Node], dict[str, DirectoryContents]]:
+def scan_disks_at_startup(
+    data_dir: str, failed: dict[str, str]
+) -> tuple[list[Node], dict[str, DirectoryContents]]:
     """Scan the live nodes' data directories at startup. Return the nodes to consider, and the contents by node id.
 
     Any node may have a journal, so unusable nodes are scanned too. A failure on such a node cannot prevent the start,
@@ -131,18 +140,22 @@ def scan_at_start(data_dir: str, failed: dict[str, str]) -> tuple[list[Node], di
     """
     alive = nodes.live_nodes()
     usable = usable_nodes(alive)
-    found = nodes.scan_disks(usable, data_dir, failed, fatal=(UnsupportedVersion,))
-    found |= nodes.scan_disks([one for one in alive if one not in usable and not one.draining], data_dir, {})
+    found = nodes.scan_data_directories(usable, data_dir, failed, fatal=(UnsupportedVersion,))
+    found |= nodes.scan_data_directories(
+        [one for one in alive if one not in usable and not one.draining], data_dir, {}
+    )
     return [one for one in alive if one in usable or one.id in found], found
 
 
-def exclude_foreign_disks(disks: Disks, record: SystemRecord) -> tuple[Disks, tuple[str, ...]]:
+def exclude_disks_of_other_systems(
+    disks: DirectoryContentsByNode, record: SystemRecord
+) -> tuple[DirectoryContentsByNode, tuple[str, ...]]:
     """Return the data directories that are empty or belong to this system, and a problem for each of the others."""
     ours: dict[str, DirectoryContents] = {}
     problems: list[str] = []
     for node, contents in disks.items():
         systems = {journal.system_id for journal in contents.journals}
-        systems |= {contents.record.system_id} if contents.record else set()
+        systems |= {contents.system_record.system_id} if contents.system_record else set()
         if systems <= {record.system_id}:
             ours[node] = contents
         else:
@@ -153,18 +166,20 @@ def exclude_foreign_disks(disks: Disks, record: SystemRecord) -> tuple[Disks, tu
     return ours, tuple(problems)
 
 
-def next_follower_number(disks: Disks, known: Iterable[FollowerSite]) -> int:
+def next_follower_number(disks: DirectoryContentsByNode, known: Iterable[FollowerLocation]) -> int:
     """Return the lowest number above those of all current and former followers."""
-    used = [contents.next_follower - 1 for contents in disks.values()]
-    used += [journal.number for contents in disks.values() for journal in contents.journals]
+    used = [contents.next_follower_number - 1 for contents in disks.values()]
+    used += [journal.follower_number for contents in disks.values() for journal in contents.journals]
     for contents in disks.values():
-        if contents.members is not None:
-            used += [follower_number(one.follower) for one in contents.members.all_members]
+        if contents.first_registry_members is not None:
+            used += [follower_number(one.follower) for one in contents.first_registry_members.all_members]
     used += [follower_number(site.follower) for site in known]
     return max(used, default=-1) + 1
 
 
-def _journal_nodes(disks: Disks, before: Mapping[str, str], usable: Collection[str]) -> dict[int, str]:
+def _choose_node_for_each_journal(
+    disks: DirectoryContentsByNode, before: Mapping[str, str], usable: Collection[str]
+) -> dict[int, str]:
     """Return the node of each journal, by follower number.
 
     Several nodes of one machine may share a directory. A journal then stays with its previous node, or else goes to the
@@ -183,7 +198,7 @@ def _journal_nodes(disks: Disks, before: Mapping[str, str], usable: Collection[s
     return homes
 
 
-def duplicate_journal_errors(disks: Disks) -> list[Corrupt]:
+def duplicate_journal_errors(disks: DirectoryContentsByNode) -> list[Corrupt]:
     """Return an error for each follower whose journal exists on two disks."""
     found: list[Corrupt] = []
     for number, holders in sorted(_journal_locations(disks).items()):
@@ -196,99 +211,121 @@ def duplicate_journal_errors(disks: Disks) -> list[Corrupt]:
     return found
 
 
-def _journal_locations(disks: Disks) -> dict[int, list[tuple[str, JournalDirectory]]]:
+def _journal_locations(disks: DirectoryContentsByNode) -> dict[int, list[tuple[str, JournalDirectory]]]:
     """Return the nodes and directories that have each follower's journal, by follower number."""
     holders: dict[int, list[tuple[str, JournalDirectory]]] = {}
     for node, contents in disks.items():
         for journal in contents.journals:
-            holders.setdefault(journal.number, []).append((node, journal))
+            holders.setdefault(journal.follower_number, []).append((node, journal))
     return holders
 
 
-def _in_virtual_region(site: FollowerSite, virtual: Sequence[str]) -> FollowerSite:
-    return FollowerSite(site.follower, site.node, virtual[follower_number(site.follower) % len(virtual)])
+def _assign_simulated_region(site: FollowerLocation, virtual: Sequence[str]) -> FollowerLocation:
+    return FollowerLocation(site.follower, site.node, virtual[follower_number(site.follower) % len(virtual)])
 
 
-Start = Callable[[FollowerSite], object]
-"""A function that starts a follower's actor on the node that a `FollowerSite` names."""
+FollowerStarter = Callable[[FollowerLocation], object]
+"""A function that starts a follower's actor on the node that a `FollowerLocation` names."""
 
 
-def run_survey(
-    sites: Sequence[FollowerSite],
+def scan_disks_and_start_followers(
+    sites: Sequence[FollowerLocation],
     settings: Settings,
-    start: Start,
+    start: FollowerStarter,
     *,
     spare: bool,
-    scope: SurveyScope = HELD_NODES_SCOPE,
-) -> DiskSurvey:
+    scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+) -> DiskScanResult:
     """Scan the nodes' disks, and start the followers whose journals are found there but that `sites` lacks.
 
     Also start new followers where raylite needs more. A scan runs a task on the node, which resets the autoscaler's
-    idle timer, so as few nodes as possible are scanned. The sites in the stored `RegistryPlan` are added to `sites`,
-    because a restarted registry has only the arguments of its first start.
+    idle timer, so as few nodes as possible are scanned. The sites in the stored `RegistryStartArguments` are added to
+    `sites`, because a restarted registry has only the arguments of its first start.
     """
-    plan = nodes.load_plan()
+    plan = nodes.load_registry_plan()
     assert plan is not None, "a registry is started with a plan"
     sites = tuple({site.follower: site for site in (*sites, *plan.sites)}.values())
     alive, held, failed = nodes.live_nodes(), {site.node for site in sites}, dict[str, str]()
-    goal = NodeGoal(labelled=plan.goal.labelled) if scope.growth.full else plan.goal
-    wanted = {node.id for node in nodes_to_take(alive, held, goal, scope.growth, scope.skipped)}
-    if not (spare or wanted or scope.new or scope.growth.full):
-        return DiskSurvey(sites)
+    goal = (
+        StorageNodeGoal(labelled=plan.goal.labelled)
+        if scope.extra_nodes.wants_all_useful_nodes
+        else plan.goal
+    )
+    wanted = {
+        node.id
+        for node in nodes_for_new_followers(alive, held, goal, scope.extra_nodes, scope.skipped_node_ids)
+    }
+    if not (spare or wanted or scope.new_node_ids or scope.extra_nodes.wants_all_useful_nodes):
+        return DiskScanResult(sites)
     candidates = {node.id for node in usable_nodes(alive, labelled=goal.labelled)} if wanted else set[str]()
-    due = held | {*scope.new} | (candidates - {*scope.skipped})
+    due = held | {*scope.new_node_ids} | (candidates - {*scope.skipped_node_ids})
     scanned = [node for node in alive if node.id in due and not node.draining]
-    disks = nodes.scan_disks(scanned, settings.data_dir, failed)
-    ours, _ = exclude_foreign_disks(disks, plan.record)
+    disks = nodes.scan_data_directories(scanned, settings.data_dir, failed)
+    ours, _ = exclude_disks_of_other_systems(disks, plan.record)
     # If all held nodes drain, no scanned disk has the system's metadata.
-    found = {**ours, "": DirectoryContents(members=plan.first_members, next_follower=plan.next_follower)}
-    placed = choose_sites(alive, found, sites, settings.virtual, spare=spare, goal=goal, growth=scope.growth)
+    found = {
+        **ours,
+        "": DirectoryContents(
+            first_registry_members=plan.first_members, next_follower_number=plan.next_follower
+        ),
+    }
+    placed = choose_follower_sites(
+        alive, found, sites, settings.virtual, spare=spare, goal=goal, growth=scope.extra_nodes
+    )
     there = [node for node in alive if any(site.node == node.id for site in placed)]
     next_follower = next_follower_number(found, (*sites, *placed))
     known = next_follower_number(found, sites)
-    first = next((one.members for one in found.values() if one.members is not None), None)
-    kept = nodes.store_metadata(there, settings.data_dir, plan.record, first, next_follower, failed)
+    first = next(
+        (one.first_registry_members for one in found.values() if one.first_registry_members is not None), None
+    )
+    kept = nodes.store_system_metadata(there, settings.data_dir, plan.record, first, next_follower, failed)
     if next_follower > known:  # the draining nodes may be the only ones at the next start
         draining = {node.id for node in alive if node.draining}
-        leaving = {site.node: ray_actors.find(site.follower) for site in sites if site.node in draining}
+        leaving = {
+            site.node: ray_actors.find_actor_handle(site.follower) for site in sites if site.node in draining
+        }
         running = [handle for handle in leaving.values() if handle is not None]
-        nodes.store_metadata_in_followers(running, settings.data_dir, plan.record, first, next_follower)
+        nodes.store_metadata_through_followers(running, settings.data_dir, plan.record, first, next_follower)
     if 2 * kept < len(there):  # a new follower's number could be reused
         placed = tuple(site for site in placed if follower_number(site.follower) < known)
     for site in placed:
         if site not in sites:
-            _start_at_site(site, start)
+            _start_follower_at_site(site, start)
     names = {site.follower for site in placed}
     everybody = (*placed, *(site for site in sites if site.follower not in names))
-    nodes.store_sites(everybody, next_goal(alive, {site.node for site in everybody}, goal))
+    nodes.store_follower_sites(everybody, updated_node_goal(alive, {site.node for site in everybody}, goal))
 
     # A node that raylite does not need is no problem, unless it may have a missing journal.
     relevant = due if len(placed) < FOLLOWERS else held | wanted | {site.node for site in placed}
-    _, foreign = exclude_foreign_disks(
+    _, foreign = exclude_disks_of_other_systems(
         {node: one for node, one in disks.items() if node in relevant}, plan.record
     )
     problems = (
         *foreign,
-        *describe_failures({node: why for node, why in failed.items() if node in relevant}),
+        *describe_node_failures({node: why for node, why in failed.items() if node in relevant}),
         *(f"{one.summary}. {one.advice}" for one in duplicate_journal_errors(found)),
     )
     # A node with a journal that was not placed may be a draining node that has restarted, before Ray has noticed.
     numbers = {follower_number(site.follower) for site in placed}
-    done = {node for node, one in found.items() if all(journal.number in numbers for journal in one.journals)}
-    return DiskSurvey(everybody, problems, tuple(node.id for node in scanned if node.id not in done))
+    done = {
+        node
+        for node, one in found.items()
+        if all(journal.follower_number in numbers for journal in one.journals)
+    }
+    return DiskScanResult(everybody, problems, tuple(node.id for node in scanned if node.id not in done))
 
 
-def describe_failures(failed: Mapping[str, str]) -> list[str]:
+def describe_node_failures(failed: Mapping[str, str]) -> list[str]:
     """Return a line for each node that failed, with its short id and the reason."""
     return [f"node {node[:8]}: {why}" for node, why in sorted(failed.items())]
 
 
-def _start_at_site(site: FollowerSite, start: Start) -> None:
+def _start_follower_at_site(site: FollowerLocation, start: FollowerStarter) -> None:
     """Start a follower on its assigned node.
 
     First kill the follower's old actor if Ray still lists it on another node id, as it may after a node's restart.
     """
-    running = ray_actors.find(site.follower)
-    if running is not None and nodes.node_of(running) not in ("", site.node):
+    running = ray_actors.find_actor_handle(site.follower)
+    if running is not None and nodes.node_id_of_actor(running) not in ("", site.node):
         ray_actors.kill(running)
     start(site)

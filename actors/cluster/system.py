@@ -37,25 +37,25 @@ from raylite.actors.stream.handshake import derive_key
 from raylite.policies import limits
 from raylite.policies.config import checked_config, extra_takeover_seconds
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
-from raylite.policies.head import RECONNECT_VARIABLE
+from raylite.policies.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
 from raylite.policies.placement.followers import choose_followers
 from raylite.policies.quorum import Member, Members, majority
-from raylite.policies.rebuilt import Recovery
+from raylite.policies.rebuilt import RecoveryReport
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
-    REGISTRY,
-    ROUTING,
-    FollowerSite,
+    REGISTRY_ACTOR_NAME,
+    ROUTING_ACTOR_NAME,
+    FollowerLocation,
     Node,
-    RegistryPlan,
+    RegistryStartArguments,
     Settings,
     SystemRecord,
 )
-from raylite.policies.versions import PROTOCOL
+from raylite.policies.versions import PROTOCOL_VERSION
 
 OBJECT_STORE_BYTES = 80_000_000
 _CHECK_NODES_ADVICE = "Check that every node is running and can write to its data directory, then try again."
-NODE_ENVIRONMENT = {
+RAY_NODE_ENVIRONMENT_VARIABLES = {
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_USAGE_STATS_REPORT_URL": "disabled",
     # Ray runs workers at niceness 15; yielding to every other process would ruin the latency of queries.
@@ -63,11 +63,11 @@ NODE_ENVIRONMENT = {
     # Otherwise a stopping node waits for its actors to exit by themselves, which detached actors never do.
     "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",
     # By default, every process of Ray exits 60 s after it has lost the head. That includes a driver.
-    RECONNECT_VARIABLE: str(limits.HEAD_RECONNECT_SECONDS),
+    GCS_RECONNECT_TIMEOUT_ENV_VAR: str(limits.HEAD_RECONNECT_SECONDS),
     # By default, Ray gives up on a process that a busy machine has not started within 30 or 60 s.
-    "RAY_DASHBOARD_STARTUP_TIMEOUT_S": f"{limits.PROCESS_START_SECONDS:.0f}",
-    "RAY_worker_register_timeout_seconds": f"{limits.PROCESS_START_SECONDS:.0f}",
-    "RAY_agent_register_timeout_ms": f"{1000 * limits.PROCESS_START_SECONDS:.0f}",
+    "RAY_DASHBOARD_STARTUP_TIMEOUT_S": f"{limits.PROCESS_START_TIMEOUT_SECONDS:.0f}",
+    "RAY_worker_register_timeout_seconds": f"{limits.PROCESS_START_TIMEOUT_SECONDS:.0f}",
+    "RAY_agent_register_timeout_ms": f"{1000 * limits.PROCESS_START_TIMEOUT_SECONDS:.0f}",
 }
 """Environment variables for the Ray nodes that raylite starts. A value that the user has set takes precedence."""
 
@@ -102,14 +102,18 @@ class ClusterFile(msgspec.Struct, frozen=True):
         """Return whether an address names this cluster's head or its dashboard, in any spelling of loopback."""
 
         def plain(text: str) -> str:
-            return ray_node.joinable_address(text.removeprefix("http://").rstrip("/"))
+            return ray_node.with_loopback_alias(text.removeprefix("http://").rstrip("/"))
 
         return bool(address) and plain(address) in (plain(self.address), plain(self.dashboard))
 
     def live_processes(self) -> list[int]:
         """Return the ids of the recorded processes that still run, and of Ray's daemons in their sessions."""
-        started = (one for one in processes.running() if one.pid in self.pids or one.session in self.pids)
-        return [one.pid for one in started if processes.uses(one.pid, self.temp_dir)]
+        started = (
+            one
+            for one in processes.running_processes()
+            if one.pid in self.pids or one.session_id in self.pids
+        )
+        return [one.pid for one in started if processes.command_line_mentions(one.pid, self.temp_dir)]
 
     def check_stopped(self, path: Path) -> None:
         """Raise `Unreachable` if this cluster, which could not be joined, still has processes."""
@@ -141,7 +145,7 @@ def write_cluster_file(path: Path, cluster: ClusterFile) -> None:
     temporary.rename(path / "cluster.json")
 
 
-def forget_cluster_file(path: Path, stopped: ClusterFile) -> None:
+def remove_cluster_file(path: Path, stopped: ClusterFile) -> None:
     """Remove the record of a stopped cluster, unless the file describes another cluster by now."""
     recorded = read_cluster_file(path)
     if recorded is not None and (recorded.address, recorded.pids) == (stopped.address, stopped.pids):
@@ -173,15 +177,19 @@ def check_not_ray_client(address: str = "") -> None:
 def start_ray(address: str) -> None:
     """Connect to the Ray cluster at `address`, or start a node if the address is "local". Raises `Unreachable`."""
     check_not_ray_client(address)
-    for name, value in NODE_ENVIRONMENT.items():
+    for name, value in RAY_NODE_ENVIRONMENT_VARIABLES.items():
         os.environ.setdefault(name, value)
     ray_private.reread_settings()
     if address == "local":
         ip = ray_node.node_ip()
-        with ray_node.listening_on(ip), ray_node.adjusted_commands(), uv_run.skip_environment_copy():
+        with (
+            ray_node.allow_node_ip(ip),
+            ray_node.patch_ray_process_commands(),
+            uv_run.skip_environment_copy(),
+        ):
             _connect(address, {"object_store_memory": OBJECT_STORE_BYTES, "_node_ip_address": ip})
     elif ray_node.is_loopback_alias(address) or _is_loopback_only(address):
-        with ray_node.listening_on(ray_node.LOOPBACK):  # the usual spelling, which TLS certificates name
+        with ray_node.allow_node_ip(ray_node.LOOPBACK):  # the usual spelling, which TLS certificates name
             _connect(f"{ray_node.LOOPBACK}:{address.rpartition(':')[2]}", {})
     else:
         _connect(address, {})
@@ -189,7 +197,7 @@ def start_ray(address: str) -> None:
 
 def _is_loopback_only(address: str) -> bool:
     """Return whether Ray would miss the cluster at `address` by replacing loopback with the outward address."""
-    is_replaced = ray_node.joinable_address(address) != address
+    is_replaced = ray_node.with_loopback_alias(address) != address
     return is_replaced and is_listening(address) and not is_listening(ray_private.resolve_address(address))
 
 
@@ -235,19 +243,19 @@ def join(cluster: ClusterFile) -> None:
     if cluster.token:
         os.environ["RAY_AUTH_MODE"] = "token"
         os.environ["RAY_AUTH_TOKEN"] = cluster.token
-        ray_private.reread_token()
+        ray_private.reread_auth_token()
     with uv_run.skip_environment_copy() if cluster.python_prefix == sys.prefix else nullcontext():
         start_ray(cluster.address)
 
 
-def leave() -> None:
+def disconnect_from_ray() -> None:
     """Disconnect this process from Ray, which also stops an embedded node."""
     nodes.disconnect()
 
 
-def running_settings() -> Settings | None:
+def running_system_settings() -> Settings | None:
     """Return the settings of the system in the connected Ray cluster, or None if no system runs there."""
-    plan = nodes.load_plan()
+    plan = nodes.load_registry_plan()
     return plan.settings if plan else None
 
 
@@ -275,10 +283,10 @@ def start_system(
         wan: Whether to delay messages between simulated regions.
         cold: See `claim_cold_storage`.
         hibernate_seconds: The idle time after which a database hibernates.
-        retention_seconds: See `DataDirectory.update_retention`.
+        retention_seconds: See `DataDirectory.update_retention_seconds`.
         retry_seconds: The number of seconds for which to repeat the wait for the registry after a failure.
         overrides: See `DataDirectory.update_config`.
-        take_autoscaled: See `survey.sites_at_start`.
+        take_autoscaled: See `survey.choose_follower_sites_at_startup`.
 
     Raises:
         Unreachable: The registry did not open in time.
@@ -286,23 +294,29 @@ def start_system(
         Corrupt: Two disks have the journal of one follower.
     """
     checked_config(overrides, directory.read_config())  # fail before anything is changed
-    if nodes.load_plan() is None:  # an earlier start may have been interrupted, even one of another system
-        for left_over in (*ray_actors.list_running_or_restarting("follower:"), REGISTRY, ROUTING):
-            ray_actors.kill_named(left_over)
+    if (
+        nodes.load_registry_plan() is None
+    ):  # an earlier start may have been interrupted, even one of another system
+        for left_over in (
+            *ray_actors.list_running_or_restarting("follower:"),
+            REGISTRY_ACTOR_NAME,
+            ROUTING_ACTOR_NAME,
+        ):
+            ray_actors.kill_actor_by_name(left_over)
     directory.wait_for_journal_locks()
-    live, held = read_disks(directory, virtual)
-    if all(one.record is None for one in (directory.read_contents(), *held.values())):
-        cold_location.check_unclaimed(cold_location.choose_address(directory, cold))
-    record = directory.ensure_record(held.values())
+    live, held = read_data_directories(directory, virtual)
+    if all(one.system_record is None for one in (directory.read_contents(), *held.values())):
+        cold_location.check_cold_storage_unclaimed(cold_location.choose_cold_storage_address(directory, cold))
+    record = directory.ensure_system_record(held.values())
     key = derive_key((ray_private.cluster_token() or record.secret).encode(), record.system_id)
     address = cold_location.claim_cold_storage(directory, record, cold)
     settings = Settings(
         record.system_id, str(directory.path), key, regions, wan, tuple(virtual), address, hibernate_seconds,
-        directory.update_retention(retention_seconds), directory.update_config(overrides),
+        directory.update_retention_seconds(retention_seconds), directory.update_config(overrides),
     )  # fmt: skip
     members = directory.registry_members()
     # Until the registry has members, absent followers hold no data: they are left from an interrupted start.
-    sites, goal = survey.sites_at_start(
+    sites, goal = survey.choose_follower_sites_at_startup(
         live, held, virtual, spare=members is None, take_autoscaled=take_autoscaled
     )
     others = [] if virtual else [node for node in live if any(site.node == node.id for site in sites)]
@@ -310,31 +324,33 @@ def start_system(
     required = len(others) if members is None else (len(others) + 1) // 2
     _store_metadata(others, directory, record, members, survey.next_follower_number(held, sites), required)
     job_environment.choose_runtime_env()
-    preflight.check_nodes([one for one in live if one.id in {site.node for site in sites}], settings)
+    preflight.check_node_ports_and_disks(
+        [one for one in live if one.id in {site.node for site in sites}], settings
+    )
     started = {site.follower: launch.start_follower(site, settings, ray_calls.call_process) for site in sites}
     routing = launch.start_routing(ray_calls.call_process, sites=sites)
     ray_actors.successful_results([actor.endpoint.remote() for actor in started.values()])
     if members is None:
         if record.rebuilt is not None:
             recovery.take_over_cold_storage(record, address)
-        members = _join_registry(others, directory, record, settings, sites, started)
-    _bootstrap_registry(record, members, started)
-    plan = RegistryPlan(
+        members = _choose_first_registry_members(others, directory, record, settings, sites, started)
+    _bootstrap_registry_log(record, members, started)
+    plan = RegistryStartArguments(
         record, members, sites, settings, goal, members, survey.next_follower_number(held, sites)
     )
-    nodes.store_plan(plan)
-    _wait_until_open(plan, retry_seconds + 2 * extra_takeover_seconds(settings.config))
-    ray_actors.wait_for([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
+    nodes.store_registry_plan(plan)
+    _start_registry_and_wait(plan, retry_seconds + 2 * extra_takeover_seconds(settings.config))
+    ray_actors.wait_for_results([routing.pid.remote(protocol=PROTOCOL_VERSION)], "the routing actor")
     return settings
 
 
-def _wait_until_open(plan: RegistryPlan, retry_seconds: float) -> None:
+def _start_registry_and_wait(plan: RegistryStartArguments, retry_seconds: float) -> None:
     """Start the registry actor, and wait until it is ready to serve requests."""
     end = time.monotonic() + retry_seconds
     while True:
         registry = launch.start_registry(plan, ray_calls.call_process)  # a restarted actor has a new handle
         try:
-            ray_actors.wait_for([registry.ready.remote(protocol=PROTOCOL)], "the registry")
+            ray_actors.wait_for_results([registry.ready.remote(protocol=PROTOCOL_VERSION)], "the registry")
         except Unreachable:
             if time.monotonic() >= end:
                 raise
@@ -355,14 +371,16 @@ def recover_system(
     """Start a system that continues from the cold storage of a system whose disks are lost.
 
     If `discarded` is a system's id, that system's files on the nodes are moved aside first. Raises `NotAllowed` if the
-    nodes have any other system's files, and the errors of `start_system` and `recovery.begin`.
+    nodes have any other system's files, and the errors of `start_system` and `recovery.begin_system_recovery`.
     """
-    live, held = read_disks(directory, virtual, needs_all=bool(discarded))
+    live, held = read_data_directories(directory, virtual, needs_all=bool(discarded))
     if discarded:
         directory.move_system_aside(discarded)
-        nodes.move_system_aside([] if virtual else live, str(directory.path), discarded)
-        live, held = read_disks(directory, virtual)
-    recovery.begin(directory, cold_location.choose_address(directory, cold), held.values())
+        nodes.move_system_files_aside([] if virtual else live, str(directory.path), discarded)
+        live, held = read_data_directories(directory, virtual)
+    recovery.begin_system_recovery(
+        directory, cold_location.choose_cold_storage_address(directory, cold), held.values()
+    )
     return start_system(
         directory,
         virtual,
@@ -370,24 +388,24 @@ def recover_system(
         wan=wan,
         cold=cold,
         retention_seconds=retention_seconds,
-        retry_seconds=limits.RECOVERY_SECONDS,
+        retry_seconds=limits.RECOVERY_TIMEOUT_SECONDS,
         take_autoscaled=True,
     )
 
 
-def recovered(settings: Settings) -> tuple[Recovery, list[str]]:
+def fetch_recovery_report(settings: Settings) -> tuple[RecoveryReport, list[str]]:
     """Return the registry's report on a recovery from cold storage, and the ids of the databases that were left out.
 
     Those databases have objects in cold storage, but no entry in the catalogue.
     """
-    registry = ray_actors.find(REGISTRY)
-    found: list[Recovery] = ray_actors.wait_for(
-        [registry.recovered.remote(protocol=PROTOCOL)], "the registry"
+    registry = ray_actors.find_actor_handle(REGISTRY_ACTOR_NAME)
+    found: list[RecoveryReport] = ray_actors.wait_for_results(
+        [registry.recovered.remote(protocol=PROTOCOL_VERSION)], "the registry"
     )
-    return found[0], recovery.unlisted_databases(settings.cold, found[0].known)
+    return found[0], recovery.databases_missing_from_catalogue(settings.cold, found[0].known_database_ids)
 
 
-def read_disks(
+def read_data_directories(
     directory: DataDirectory, virtual: Sequence[str], *, needs_all: bool = False
 ) -> tuple[list[Node], dict[str, DirectoryContents]]:
     """Return the nodes that reported their data directories, and the contents by node id.
@@ -400,14 +418,16 @@ def read_disks(
     """
     own = directory.read_contents()
     failed: dict[str, str] = {}
-    alive, held = survey.scan_at_start(str(directory.path), failed)
+    alive, held = survey.scan_disks_at_startup(str(directory.path), failed)
     if virtual:
         return [Node(nodes.own_node_id(), virtual[0])], {nodes.own_node_id(): own}
-    is_new = all(one.members is None for one in (own, *held.values()))
+    is_new = all(one.first_registry_members is None for one in (own, *held.values()))
     for silent in {one.id for one in alive} - held.keys() - failed.keys():
-        failed[silent] = f"the node did not list its data directory within {limits.NODE_SCAN_SECONDS:g} s"
+        failed[silent] = (
+            f"the node did not list its data directory within {limits.NODE_DISK_SCAN_TIMEOUT_SECONDS:g} s"
+        )
     if failed and (is_new or needs_all):  # an unread disk may have the system's data
-        reasons = "; ".join(survey.describe_failures(failed))
+        reasons = "; ".join(survey.describe_node_failures(failed))
         raise Unreachable(
             "the Ray cluster",
             f"the data directory of some nodes could not be read ({reasons})",
@@ -428,20 +448,20 @@ def _store_metadata(
     """Store the system's metadata on every node. Raise `Unreachable` if fewer than `required` nodes have stored it."""
     directory.store_metadata(record, members, next_follower)
     failed: dict[str, str] = {}
-    kept = nodes.store_metadata(live, str(directory.path), record, members, next_follower, failed)
+    kept = nodes.store_system_metadata(live, str(directory.path), record, members, next_follower, failed)
     if kept < required:
         found = f"only {kept} of {len(live)} nodes stored the system's metadata (needed: {required})"
         raise Unreachable(
-            "the Ray cluster", "; ".join([found, *survey.describe_failures(failed)]), _CHECK_NODES_ADVICE
+            "the Ray cluster", "; ".join([found, *survey.describe_node_failures(failed)]), _CHECK_NODES_ADVICE
         )
 
 
-def _join_registry(
+def _choose_first_registry_members(
     live: Sequence[Node],
     directory: DataDirectory,
     record: SystemRecord,
     settings: Settings,
-    sites: Sequence[FollowerSite],
+    sites: Sequence[FollowerLocation],
     actors: Mapping[str, Any],
 ) -> Members:
     """Choose and return the followers that first replicate the catalogue's log.
@@ -450,7 +470,9 @@ def _join_registry(
     """
     chosen = choose_followers(record.registry_id, sites, sites[0].region, settings.regions)
     join = encode_payload(m.Join(record.registry_id))
-    answers = ray_actors.wait_for([actors[one].ask.remote(join) for one in chosen], "durability followers")
+    answers = ray_actors.wait_for_results(
+        [actors[one].ask.remote(join) for one in chosen], "durability followers"
+    )
     joined = [decode_payload(answer) for answer in answers]
     named = [
         Member(follower, one.incarnation)
@@ -469,7 +491,7 @@ def _join_registry(
     return members
 
 
-def _bootstrap_registry(record: SystemRecord, members: Members, started: Mapping[str, Any]) -> None:
+def _bootstrap_registry_log(record: SystemRecord, members: Members, started: Mapping[str, Any]) -> None:
     """Bootstrap the catalogue's log on its first members.
 
     Every start does this, because an earlier start may have been interrupted. A follower that has the log already keeps
@@ -484,7 +506,7 @@ def _bootstrap_registry(record: SystemRecord, members: Members, started: Mapping
     bootstrapped = sum(isinstance(one, m.Bootstrapped) for one in responses)
     if bootstrapped >= majority(len(requests)):
         return
-    data_format.check_follower_responses(responses)
+    data_format.check_followers_support_format(responses)
     held = _call_followers(started, dict.fromkeys(started, m.InspectLog(record.registry_id)))
     if not any(isinstance(one, m.LogStatus) and one.tail.sequence for one in held):
         raise Unreachable(

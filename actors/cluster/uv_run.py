@@ -14,17 +14,17 @@ from typing import Final
 from raylite.actors.cluster import ray_private
 
 _UV_RUN_VARIABLE: Final = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
-_active_skip_blocks: Final[list[None]] = []
+_skip_environment_copy_stack: Final[list[None]] = []
 
 
 @contextmanager
 def skip_environment_copy() -> Generator[None]:
     """Keep `ray.init` inside the block from copying the `uv run` environment. Child processes are not affected."""
-    _active_skip_blocks.append(None)
+    _skip_environment_copy_stack.append(None)
     try:
         yield
     finally:
-        _active_skip_blocks.pop()
+        _skip_environment_copy_stack.pop()
 
 
 def ray_init_context() -> AbstractContextManager[None]:
@@ -32,6 +32,6 @@ def ray_init_context() -> AbstractContextManager[None]:
 
     It does nothing if the user has set `RAY_ENABLE_UV_RUN_RUNTIME_ENV`.
     """
-    if _active_skip_blocks and _UV_RUN_VARIABLE not in os.environ:
+    if _skip_environment_copy_stack and _UV_RUN_VARIABLE not in os.environ:
         return ray_private.override_constant(_UV_RUN_VARIABLE, False)
     return nullcontext()

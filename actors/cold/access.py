@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.connections import MARKER_CACHE_SECONDS, connect
+from raylite.actors.cold.connections import OWNER_CHECK_CACHE_SECONDS, connect
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid, Overloaded, StorageFull, Unreachable
@@ -35,8 +35,8 @@ class FencedStore:
     """
 
     def __init__(self, address: str, connect: Callable[[], Store], is_fenced: Callable[[], bool]) -> None:
-        self._address, self._connect, self._is_fenced = address, connect, is_fenced
-        self._store: Store | None = None
+        self._address, self._connect_to_store, self._is_fenced = address, connect, is_fenced
+        self._connected_store: Store | None = None
 
     @property
     def address(self) -> str:
@@ -68,21 +68,21 @@ class FencedStore:
         return self._get_connected_store().now()
 
     def _get_connected_store(self) -> Store:
-        if self._store is None and not self._is_fenced():
-            self._store = self._connect()
-        if self._store is None or self._is_fenced():
+        if self._connected_store is None and not self._is_fenced():
+            self._connected_store = self._connect_to_store()
+        if self._connected_store is None or self._is_fenced():
             raise StoreFencedError
-        return self._store
+        return self._connected_store
 
 
-class ArchiveAccess:
+class RevocableArchiveAccess:
     """A service's access to one database's archive in cold storage, which `fence` revokes when the service stops."""
 
     def __init__(self, settings: Settings, database_id: str) -> None:
         self.database_id, self._settings = database_id, settings
         self.is_fenced = False
 
-    def archive(self, marker_age_seconds: float = MARKER_CACHE_SECONDS) -> Archive:
+    def open_archive(self, marker_age_seconds: float = OWNER_CHECK_CACHE_SECONDS) -> Archive:
         """Open the database's archive for use by one thread at a time.
 
         The archive's first request checks that the store belongs to this system.
@@ -104,17 +104,17 @@ class ArchiveAccess:
 class ArchiveWorker:
     """Runs one kind of blocking archive job for one database. It implements `UploadEnvironment`."""
 
-    def __init__(self, access: ArchiveAccess, lane: Executor) -> None:
-        self._access, self._executor = access, lane
-        self._jobs = 0
+    def __init__(self, access: RevocableArchiveAccess, executor: Executor) -> None:
+        self._archive_access, self._executor = access, executor
+        self._pending_job_count = 0
 
     def now(self) -> float:
         """Return the time in seconds on a monotonic clock."""
         return machine.boottime()
 
-    def jitter(self) -> float:
+    def random_fraction(self) -> float:
         """Return a random number from 0 to 1."""
-        return machine.here.random()
+        return machine.current_machine.random()
 
     def new_upload_id(self) -> str:
         """Return 16 random hexadecimal digits that identify the upload of a snapshot."""
@@ -128,25 +128,25 @@ class ArchiveWorker:
         """
 
         def checked() -> T:
-            self._access.check_not_fenced()
+            self._archive_access.check_not_fenced()
             try:
                 return job()
             except StoreFencedError:
                 raise _primary_stopped_error() from None
 
-        self._access.check_not_fenced()
-        if self._jobs >= _MAX_WAITING_JOBS:
+        self._archive_access.check_not_fenced()
+        if self._pending_job_count >= _MAX_WAITING_JOBS:
             raise Overloaded(
                 f"{_MAX_WAITING_JOBS:,} requests to cold storage are already waiting", _MAX_WAITING_JOBS
             )
-        self._jobs += 1
+        self._pending_job_count += 1
         try:
             return await asyncio.get_running_loop().run_in_executor(self._executor, checked)
         finally:
-            self._jobs -= 1
+            self._pending_job_count -= 1
 
 
-def describe_problem(error: Error) -> str:
+def describe_error_for_status(error: Error) -> str:
     """Return an error's summary for `raylite status`, with advice appended only if an operator can act on it."""
     if isinstance(error, StorageFull):
         return f"{error.summary}. Free space on that disk"

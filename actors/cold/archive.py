@@ -13,16 +13,16 @@ from collections.abc import Collection, Iterator, Sequence
 import msgspec
 
 from raylite.actors.cold import names
-from raylite.actors.cold.chain import ChainFinder, SegmentChain, SegmentRange
+from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder, SegmentRange
 from raylite.actors.cold.manifest import Manifest, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import IndexedChunk, SegmentIndex, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.cold.snapshot import EmptyDatabasePages, PageSource, SnapshotUpload, write_snapshot
+from raylite.actors.cold.snapshot import EmptyDatabasePageSource, PageSource, SnapshotUpload, write_snapshot
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt
-from raylite.policies.limits import COLD_LOG_MIN_BYTES, COLD_LOG_SEGMENTS
+from raylite.policies.limits import LOG_SEGMENTS_BEFORE_SNAPSHOT, MIN_LOG_BYTES_BEFORE_SNAPSHOT
 
 
 class RestorePoint(msgspec.Struct, frozen=True):
@@ -33,45 +33,54 @@ class RestorePoint(msgspec.Struct, frozen=True):
 
 
 class ArchiveState(msgspec.Struct, frozen=True):
-    """The result of inspecting an archive, which can restore every entry from `manifest` up to `newest`.
+    """The result of inspecting an archive, which can restore every entry from `manifest` up to `newest_restore_point`.
 
     Attributes:
-        chain: The log segments that follow the snapshot.
+        segment_chain: The log segments that follow the snapshot.
         log_bytes: The size of the log segments that a restore reads in addition to the snapshot chunks.
         problems: Descriptions of corrupt objects and of a gap.
-        gap: The name of the first segment after a missing part of the log, or "" if nothing is missing.
+        first_segment_after_gap: The name of the first segment after a missing part of the log, or "" if nothing is
+            missing.
     """
 
-    newest: RestorePoint
+    newest_restore_point: RestorePoint
     manifest: Manifest
-    chain: SegmentChain
+    segment_chain: SegmentChain
     log_bytes: int
     problems: tuple[str, ...] = ()
-    gap: str = ""
+    first_segment_after_gap: str = ""
 
     def check_no_gap(self) -> None:
-        """Raise `Corrupt` if the log has a gap, because `newest` is then not the database's newest state."""
-        if self.gap:
+        """Raise `Corrupt` if the log has a gap, which hides the database's newest state."""
+        if self.first_segment_after_gap:
             raise Corrupt(
                 "cold storage",
-                names.folder(self.manifest.state.database_id),
-                f"log segments after bookmark {self.newest.bookmark} are missing or corrupt "
-                f"(the log continues in {self.gap})",
+                names.archive_folder(self.manifest.snapshot_state.database_id),
+                f"log segments after bookmark {self.newest_restore_point.bookmark} are missing or corrupt "
+                f"(the log continues in {self.first_segment_after_gap})",
                 "Restore the segments from a backup if you have one. If the database's primary is running, it repairs "
                 "cold storage in about an hour. Otherwise you can delete all segments after the gap, which "
                 "loses their writes, and try again.",
             )
 
     @property
-    def last_us(self) -> int:
+    def last_timestamp_us(self) -> int:
         """The timestamp of the last archived log chunk, in microseconds since 1970."""
-        return self.chain.ranges[-1].segment.last_us if self.chain.ranges else self.newest.time_us
+        return (
+            self.segment_chain.ranges[-1].segment.last_timestamp_us
+            if self.segment_chain.ranges
+            else self.newest_restore_point.time_us
+        )
 
     def needs_snapshot(
-        self, least_bytes: int = COLD_LOG_MIN_BYTES, most_segments: int = COLD_LOG_SEGMENTS
+        self,
+        least_bytes: int = MIN_LOG_BYTES_BEFORE_SNAPSHOT,
+        most_segments: int = LOG_SEGMENTS_BEFORE_SNAPSHOT,
     ) -> bool:
         """Return whether the log after the last snapshot is larger than that snapshot, or has too many segments."""
-        segments = len(self.chain.ranges) + sum(len(one.segments) for one in self.manifest.tails)
+        segments = len(self.segment_chain.ranges) + sum(
+            len(one.segment_names) for one in self.manifest.ancestor_log_ranges
+        )
         return segments > most_segments or self.log_bytes > max(
             self.manifest.snapshot_chunk_bytes, least_bytes
         )
@@ -80,9 +89,9 @@ class ArchiveState(msgspec.Struct, frozen=True):
 class RestorePlan(msgspec.Struct, frozen=True):
     """The objects that restore a database to `goal`: a snapshot, and the log segments from there to `goal`."""
 
-    goal: Bookmark
+    target_position: Bookmark
     manifest: Manifest
-    chain: SegmentChain
+    segment_chain: SegmentChain
 
 
 class Archive:
@@ -94,23 +103,26 @@ class Archive:
     def __init__(self, store: Store, database_id: str) -> None:
         """Open a database's archive. Raise `ParameterError` if the database id is not valid in an object name."""
         self.store, self.database_id = store, database_id
-        self.reader = SegmentReader(store)
-        names.folder(database_id)
+        self.segment_reader = SegmentReader(store)
+        names.archive_folder(database_id)
 
     # Writing
 
-    def bootstrap(self, snapshot_upload: SnapshotUpload) -> Manifest:
+    def upload_empty_snapshot(self, snapshot_upload: SnapshotUpload) -> Manifest:
         """Archive the empty snapshot with which every database except a fork starts.
 
         The call is idempotent.
         """
-        return write_snapshot(self.store, EmptyDatabasePages(self.database_id), None, snapshot_upload)
+        return write_snapshot(self.store, EmptyDatabasePageSource(self.database_id), None, snapshot_upload)
 
-    def upload(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentName:
-        """Upload committed log chunks as one log segment, and return the segment's object name. See `append`."""
-        return self.append(after, chunks).name
+    def upload_segment(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentName:
+        """Upload committed log chunks as one log segment, and return the segment's object name.
 
-    def append(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentIndex:
+        See `append_segment`.
+        """
+        return self.append_segment(after, chunks).name
+
+    def append_segment(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentIndex:
         """Upload the committed log chunks that follow `after` as one segment, read it back, and return its index.
 
         `after` must already be archived. A corrupt object with the segment's name is replaced. Raises the
@@ -119,13 +131,13 @@ class Archive:
         segment = encode_segment(self.database_id, after, chunks)
         self.store.put(str(segment.name), segment.data)
         try:
-            return self.reader.verify(segment.name)
+            return self.segment_reader.verify(segment.name)
         except Corrupt:
             self.store.delete(str(segment.name))
             self.store.put(str(segment.name), segment.data)
-            return self.reader.verify(segment.name)
+            return self.segment_reader.verify(segment.name)
 
-    def snapshot(
+    def upload_snapshot(
         self, source: PageSource, snapshot_upload: SnapshotUpload, corrupt: Collection[str] = ()
     ) -> Manifest:
         """Archive a snapshot of `source`. Snapshot chunks named in `corrupt` are uploaded again instead of reused.
@@ -134,12 +146,12 @@ class Archive:
         ahead of the log would leave a gap before it.
         """
         newest = next(self._read_manifests((), {}), None)
-        self.plan(source.state.bookmark, corrupt)
+        self.plan_restore(source.snapshot_state.bookmark, corrupt)
         return write_snapshot(self.store, source, newest, snapshot_upload, corrupt)
 
     # Reading
 
-    def snapshots(self) -> list[tuple[SnapshotName, ObjectInfo]]:
+    def list_snapshots(self) -> list[tuple[SnapshotName, ObjectInfo]]:
         """List the database's snapshots, oldest first. Objects with invalid names are skipped."""
         objects = self.store.list(names.snapshot_folder(self.database_id))
         return [(name, one) for one in objects if (name := _try_parse_snapshot_name(one.name))]
@@ -150,7 +162,7 @@ class Archive:
         Objects with invalid names are skipped.
         """
         folder = names.log_folder(self.database_id)
-        after = f"{folder}/{names.entry_prefix(since)}" if since else ""
+        after = f"{folder}/{names.listing_start_key(since)}" if since else ""
         return [
             (name, one)
             for one in self.store.list(folder, after)
@@ -171,23 +183,27 @@ class Archive:
                 archive_state = self._inspect_once(corrupt)
                 # A listing that runs during uploads can miss a segment, so only a second listing proves a
                 # gap.
-                return self._inspect_once(corrupt) if archive_state and archive_state.gap else archive_state
+                return (
+                    self._inspect_once(corrupt)
+                    if archive_state and archive_state.first_segment_after_gap
+                    else archive_state
+                )
             except Corrupt as error:
                 if error.where in corrupt or _try_parse_segment_name(error.where) is None:
                     raise
                 corrupt[error.where] = error.summary
 
-    def plan(self, goal: Bookmark, without: Collection[str] = ()) -> RestorePlan:
+    def plan_restore(self, goal: Bookmark, without: Collection[str] = ()) -> RestorePlan:
         """Plan a restore to the complete entry `goal` that uses none of the objects in `without`.
 
         Raises `BookmarkError` if the archive does not lead to `goal`, and `Corrupt` if it does so only
         through excluded or unreadable objects.
         """
-        if goal.history != origin(self.database_id).history:
+        if goal.history != initial_bookmark(self.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         problems: dict[str, str] = {}
         for manifest in self._read_manifests(without, problems, goal):
-            if chain := self.find_segment_chain(manifest.state.bookmark, goal, without):
+            if chain := self.find_segment_chain(manifest.snapshot_state.bookmark, goal, without):
                 return RestorePlan(goal, manifest, chain)
         if problems or without:
             reason = "too few objects are intact to restore the database to this bookmark"
@@ -200,83 +216,92 @@ class Archive:
             "`raylite time-travel info` shows the range that can be restored.",
         )
 
-    def last_complete_chunk(
+    def find_last_entry_end(
         self, ranges: Sequence[SegmentRange], until_us: int | None = None
     ) -> IndexedChunk | None:
         """Return the last log chunk in `ranges` that completes an entry no later than `until_us`, or None."""
         for segment_range in reversed(ranges):
-            index = self.reader.read_index(segment_range.segment)
-            first, end = index.count_up_to(segment_range.after), index.count_up_to(segment_range.last)
+            index = self.segment_reader.read_index(segment_range.segment)
+            first, end = (
+                index.count_chunks_up_to(segment_range.after_position),
+                index.count_chunks_up_to(segment_range.last_position),
+            )
             for indexed in reversed(index.log_chunks[first:end]):
-                if indexed.last and (until_us is None or indexed.time_us <= until_us):
+                if indexed.is_last_in_entry and (until_us is None or indexed.time_us <= until_us):
                     return indexed
         return None
 
     def _inspect_once(self, corrupt: dict[str, str]) -> ArchiveState | None:
-        archive_state = self._find_furthest_state(corrupt)
-        if archive_state and archive_state.chain.ranges:
-            self.reader.verify(archive_state.chain.ranges[-1].segment)
+        archive_state = self._inspect_longest_history(corrupt)
+        if archive_state and archive_state.segment_chain.ranges:
+            self.segment_reader.verify(archive_state.segment_chain.ranges[-1].segment)
         return archive_state
 
-    def _find_furthest_state(self, corrupt: dict[str, str]) -> ArchiveState | None:
+    def _inspect_longest_history(self, corrupt: dict[str, str]) -> ArchiveState | None:
         """Inspect the archive from the snapshot after which the unbroken log extends furthest, normally the newest."""
         best: ArchiveState | None = None
         problems = dict(corrupt)
-        end_key = (0, 0, False)
+        end_sort_key = (0, 0, False)
         for manifest in self._read_manifests(corrupt, problems):
-            listed = self.list_segments(manifest.state.bookmark)
-            segments = ChainFinder(
-                [one for one, _ in listed if str(one) not in corrupt], self.reader.read_index
+            listed = self.list_segments(manifest.snapshot_state.bookmark)
+            segments = SegmentChainFinder(
+                [one for one, _ in listed if str(one) not in corrupt], self.segment_reader.read_index
             )
-            chain = segments.longest_chain(manifest.state.bookmark)
-            problems.update({str(name): text for name, text in segments.corrupt.items()})
-            end_key = max([end_key, *(one.end_key for one, _ in listed)])
-            if best is None or chain.end_key > best.chain.end_key:
-                best = self._build_state(manifest, chain, {str(name): one.size for name, one in listed})
-            if best.chain.end_key >= end_key:
+            chain = segments.find_longest_chain(manifest.snapshot_state.bookmark)
+            problems.update({str(name): text for name, text in segments.corrupt_segments.items()})
+            end_sort_key = max([end_sort_key, *(one.end_sort_key for one, _ in listed)])
+            if best is None or chain.end_sort_key > best.segment_chain.end_sort_key:
+                best = self._build_archive_state(
+                    manifest, chain, {str(name): one.size for name, one in listed}
+                )
+            if best.segment_chain.end_sort_key >= end_sort_key:
                 return msgspec.structs.replace(best, problems=tuple(problems.values()))
         if best is None:
             if problems:
                 reason = f"none of the database's snapshots can be used ({self._format_problems(problems)})"
-                raise Corrupt("cold storage", names.folder(self.database_id), reason)
+                raise Corrupt("cold storage", names.archive_folder(self.database_id), reason)
             return None
-        problem = f"the log in cold storage has a gap after {best.chain.end}"
-        after_gap = [name for name, _ in self.list_segments() if name.end_key > best.chain.end_key]
+        problem = f"the log in cold storage has a gap after {best.segment_chain.end_position}"
+        after_gap = [
+            name for name, _ in self.list_segments() if name.end_sort_key > best.segment_chain.end_sort_key
+        ]
         return msgspec.structs.replace(
             best,
             problems=(*problems.values(), problem),
-            gap=min(map(str, after_gap), default="the end of the log"),
+            first_segment_after_gap=min(map(str, after_gap), default="the end of the log"),
         )
 
     def _format_problems(self, problems: dict[str, str]) -> str:
         """Join descriptions of corrupt objects into one message, with names relative to the database's folder."""
-        folder = f"{names.folder(self.database_id)}/"
+        folder = f"{names.archive_folder(self.database_id)}/"
         return "; ".join(
-            strip_corruption_prefix(problem).removeprefix(folder) for problem in problems.values()
+            shorten_corrupt_error_summary(problem).removeprefix(folder) for problem in problems.values()
         )
 
-    def _build_state(self, manifest: Manifest, chain: SegmentChain, sizes: dict[str, int]) -> ArchiveState:
-        last = self.last_complete_chunk(chain.ranges)
-        state = manifest.state
+    def _build_archive_state(
+        self, manifest: Manifest, chain: SegmentChain, sizes: dict[str, int]
+    ) -> ArchiveState:
+        last = self.find_last_entry_end(chain.ranges)
+        state = manifest.snapshot_state
         newest = (
             RestorePoint(last.position, last.time_us) if last else RestorePoint(state.bookmark, state.time_us)
         )
         size = sum(sizes[str(segment_range.segment)] for segment_range in chain.ranges)
-        return ArchiveState(newest, manifest, chain, size + manifest.tail_bytes)
+        return ArchiveState(newest, manifest, chain, size + manifest.ancestor_log_bytes)
 
     def _read_manifests(
         self, excluded: Collection[str], problems: dict[str, str], until: Bookmark | None = None
     ) -> Iterator[Manifest]:
         """Yield the readable manifests up to the entry `until` that need no `excluded` object, newest first."""
-        for name, _ in reversed(self.snapshots()):
-            if until and name.end_key > (until.epoch, until.sequence, True):
+        for name, _ in reversed(self.list_snapshots()):
+            if until and name.end_sort_key > (until.epoch, until.sequence, True):
                 continue
             try:
                 manifest = read_manifest(self.store, name)
             except Corrupt as error:
                 problems[str(name)] = error.summary
                 continue
-            if manifest.objects.isdisjoint(excluded):
+            if manifest.required_object_names.isdisjoint(excluded):
                 yield manifest
 
     def find_segment_chain(
@@ -287,14 +312,14 @@ class Archive:
         `start` is a complete entry. Segments named in `excluded` are not used.
         """
         listed = [name for name, _ in self.list_segments(start) if str(name) not in excluded]
-        chain = ChainFinder(listed, self.reader.read_index).find_chain_to(start, goal)
+        chain = SegmentChainFinder(listed, self.segment_reader.read_index).find_chain_to(start, goal)
         if chain is None or not chain.ranges:
             return chain if start == goal else None
-        last = self.last_complete_chunk(chain.ranges[-1:])
+        last = self.find_last_entry_end(chain.ranges[-1:])
         return chain if last and last.position == goal else None
 
 
-def strip_corruption_prefix(summary: str) -> str:
+def shorten_corrupt_error_summary(summary: str) -> str:
     """Shorten the summary of a cold storage `Corrupt` error to "object: reason", for quoting in another error."""
     return re.sub(r"^corrupt data in cold storage \((.*?)\): ", r"\1: ", summary)
 

@@ -16,14 +16,14 @@ _AWS_CONFIG_FILES: Final = {
     "AWS_CONFIG_FILE": "~/.aws/config",
     "AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials",
 }
-_PROFILE_VARIABLES: Final = ("AWS_PROFILE", "AWS_DEFAULT_PROFILE")
-_REGION_VARIABLES: Final = ("AWS_REGION", "AWS_DEFAULT_REGION")
-ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_PROFILE_ENV_VARS: Final = ("AWS_PROFILE", "AWS_DEFAULT_PROFILE")
+_REGION_ENV_VARS: Final = ("AWS_REGION", "AWS_DEFAULT_REGION")
+ENDPOINT_ENV_VARS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _CREDENTIALS_LIFETIME: Final = timedelta(minutes=10)
 """How long obstore may reuse fetched credentials. botocore renews them at least this long before they expire."""
 
 
-def store_options() -> dict[str, Any]:
+def obstore_options_from_profile() -> dict[str, Any]:
     """Return the arguments that the current profile adds to obstore's `from_url`. Send no request.
 
     Raises:
@@ -32,24 +32,22 @@ def store_options() -> dict[str, Any]:
     files = [
         os.path.expanduser(os.environ.get(variable, path)) for variable, path in _AWS_CONFIG_FILES.items()
     ]
-    if not _is_any_variable_set(*_PROFILE_VARIABLES) and not any(map(os.path.isfile, files)):
+    if not _is_any_env_var_set(*_PROFILE_ENV_VARS) and not any(map(os.path.isfile, files)):
         return {}
     session = importlib.import_module("botocore.session").get_session()  # the import takes 0.2 s
     try:
         profile = session.get_scoped_config()
-        endpoint = (
-            None if _is_any_variable_set(*ENDPOINT_VARIABLES) else _resolve_s3_endpoint(session, profile)
-        )
+        endpoint = None if _is_any_env_var_set(*ENDPOINT_ENV_VARS) else _resolve_s3_endpoint(session, profile)
     except (importlib.import_module("botocore.exceptions").BotoCoreError, ValueError) as error:
         raise ParameterError(
             f"the AWS profile cannot be read: {error}", "Check AWS_PROFILE and the files in ~/.aws."
         ) from error
     options: dict[str, Any] = {}
-    if profile.get("region") and not _is_any_variable_set(*_REGION_VARIABLES):
+    if profile.get("region") and not _is_any_env_var_set(*_REGION_ENV_VARS):
         options["region"] = profile["region"]
     if endpoint:
         options["endpoint"] = endpoint
-    if profile and not _is_any_variable_set("AWS_ACCESS_KEY_ID", "AWS_SKIP_SIGNATURE"):
+    if profile and not _is_any_env_var_set("AWS_ACCESS_KEY_ID", "AWS_SKIP_SIGNATURE"):
         options["credential_provider"] = lambda: _fetch_credentials(session)
     return options
 
@@ -69,7 +67,7 @@ def _resolve_s3_endpoint(session: Any, profile: dict[str, Any]) -> str | None:
     return None if endpoint == resolve(ignore_configured_endpoint_urls=True) else endpoint
 
 
-def _is_any_variable_set(*variables: str) -> bool:
+def _is_any_env_var_set(*variables: str) -> bool:
     return any(os.environ.get(variable) for variable in variables)
 
 

@@ -17,23 +17,23 @@ from raylite.actors.sqlite.engine import ExtensionFactories
 from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.errors import Corrupt
 
-OnProgress = Callable[[int, int], None]
+CopyProgressCallback = Callable[[int, int], None]
 """A callback that receives the number of bytes copied so far, and the total."""
 
 
-def copy_store(source: Store, target: Store, on_progress: OnProgress) -> int:
+def copy_store(source: Store, target: Store, on_progress: CopyProgressCallback) -> int:
     """Copy the objects that `target` lacks from `source`, and return their size in bytes. Nothing is deleted.
 
     If the copy is interrupted, `target` can still restore all that it could before, and the next call
     continues. Raises `ForeignDirectory` if `target` belongs to another system, and the errors of both stores.
     """
-    owner = marker.read(source)
-    if target.read(marker.NAME) is not None:
-        marker.upgrade(target, owner.system_id)
-    existing = {one.name for one in target.list(names.DATABASES)}
-    manifests = [one for one in source.list(names.DATABASES) if names.is_manifest(one.name)]
+    owner = marker.read_store_owner(source)
+    if target.read(marker.FIRST_MARKER_NAME) is not None:
+        marker.check_owner_and_upgrade_format(target, owner.system_id)
+    existing = {one.name for one in target.list(names.DATABASES_FOLDER)}
+    manifests = [one for one in source.list(names.DATABASES_FOLDER) if names.is_manifest(one.name)]
     # This listing comes after that of the manifests, so it includes every object that they need.
-    others = [one for one in source.list(names.DATABASES) if not names.is_manifest(one.name)]
+    others = [one for one in source.list(names.DATABASES_FOLDER) if not names.is_manifest(one.name)]
     missing = [[one for one in group if one.name not in existing] for group in (others, manifests)]
     size, copied_bytes = sum(one.size for group in missing for one in group), 0
     for group in missing:
@@ -41,8 +41,8 @@ def copy_store(source: Store, target: Store, on_progress: OnProgress) -> int:
             copied_bytes += copied
             on_progress(copied_bytes, size)
     for one in (
-        *source.list(marker.SUCCESSORS_FOLDER),
-        ObjectInfo(marker.NAME, 0, 0.0),
+        *source.list(marker.LATER_MARKERS_FOLDER),
+        ObjectInfo(marker.FIRST_MARKER_NAME, 0, 0.0),
     ):  # the first marker comes last, because a store without it has no owner
         _copy_object(source, target, one)
     return copied_bytes
@@ -55,22 +55,22 @@ def _copy_object(source: Store, target: Store, one: ObjectInfo) -> int:
     return one.size
 
 
-class VerifiedBackup(msgspec.Struct, frozen=True):
+class BackupVerification(msgspec.Struct, frozen=True):
     """The result of a test restore of one database from a backup.
 
-    `bookmark` and `time_us` describe the database's newest log entry in the backup.
+    `bookmark` and `newest_entry_time_us` describe the database's newest log entry in the backup.
     """
 
     database_id: str
     bookmark: str = ""
-    time_us: int = 0
-    bytes: int = 0
+    newest_entry_time_us: int = 0
+    database_bytes: int = 0
     problems: tuple[str, ...] = ()
 
 
 def verify_backup(
     store: Store, database_id: str, folder: Path, extensions: ExtensionFactories
-) -> VerifiedBackup:
+) -> BackupVerification:
     """Restore a database's newest state into `folder` and run SQLite's integrity check.
 
     Raises the store's errors.
@@ -79,15 +79,19 @@ def verify_backup(
     try:
         archive_state = archive.inspect()
         if archive_state is None:
-            return VerifiedBackup(database_id, problems=("no snapshot of this database was found",))
+            return BackupVerification(database_id, problems=("no snapshot of this database was found",))
         archive_state.check_no_gap()
-        restore(archive, archive_state.newest.bookmark, RealFileSystem(), path)
+        restore(archive, archive_state.newest_restore_point.bookmark, RealFileSystem(), path)
         problems = check_integrity(path, extensions)
         size = path.stat().st_size
     except Corrupt as error:
-        return VerifiedBackup(database_id, problems=(error.summary,))
+        return BackupVerification(database_id, problems=(error.summary,))
     finally:
         path.unlink(missing_ok=True)
-    return VerifiedBackup(
-        database_id, str(archive_state.newest.bookmark), archive_state.newest.time_us, size, tuple(problems)
+    return BackupVerification(
+        database_id,
+        str(archive_state.newest_restore_point.bookmark),
+        archive_state.newest_restore_point.time_us,
+        size,
+        tuple(problems),
     )

@@ -14,37 +14,39 @@ from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.platform.machine import boottime
 from raylite.actors.storage.files import RealFileSystem
-from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_CAUGHT_UP_SECONDS
+from raylite.policies.limits import COLD_CATCH_UP_FINAL_ROUND_SECONDS
 
 
 def open_archive(address: str, system_id: str, database_id: str) -> Archive:
     """Open a database's archive after checking that the store belongs to this system.
 
-    Raises as `marker.check`.
+    Raises as `marker.check_store_owner`.
     """
     store = open_store(address)
-    marker.upgrade(store, system_id)
+    marker.check_owner_and_upgrade_format(store, system_id)
     return Archive(store, database_id)
 
 
-def catch_up_to(archive: Archive, generation: DatabaseGeneration, goal: Bookmark) -> DatabaseGeneration:
-    """Bring a database file to exactly the entry `goal` from cold storage, and return its `DatabaseGeneration`.
+def catch_up_to(
+    archive: Archive, generation: DatabaseFileGeneration, goal: Bookmark
+) -> DatabaseFileGeneration:
+    """Bring a database file to exactly the entry `goal` from cold storage, and return its `DatabaseFileGeneration`.
 
     Raise `Unreachable` if the archive does not have that entry.
     """
     try:
-        return _apply_or_restore(archive, generation, goal)
+        return _apply_log_or_restore_file(archive, generation, goal)
     except BookmarkError as error:
         raise Unreachable(f"cold storage {archive.store.address}", error.summary) from error
 
 
 def catch_up(
-    archive: Archive, generation: DatabaseGeneration, until: Bookmark | None = None
-) -> DatabaseGeneration:
-    """Bring a database file to or near the newest archived entry, and return its `DatabaseGeneration`. Blocks.
+    archive: Archive, generation: DatabaseFileGeneration, until: Bookmark | None = None
+) -> DatabaseFileGeneration:
+    """Bring a database file to or near the newest archived entry, and return its `DatabaseFileGeneration`. Blocks.
 
     If the file is already up to date, `generation` is returned unchanged.
 
@@ -56,47 +58,57 @@ def catch_up(
     while True:
         began = boottime()
         archive_state = archive.inspect()
-        if archive_state is None or archive_state.newest.bookmark.sequence <= generation.applied.sequence:
+        if (
+            archive_state is None
+            or archive_state.newest_restore_point.bookmark.sequence <= generation.applied_position.sequence
+        ):
             return generation
-        goal = archive_state.newest.bookmark
+        goal = archive_state.newest_restore_point.bookmark
         if until is not None and (goal.epoch, goal.sequence) > (until.epoch, until.sequence):
             raise Unreachable(
                 f"cold storage {archive.store.address}",
                 f"the stored log has entries after bookmark {until}, so another primary has taken over",
             )
-        generation = _apply_or_restore(archive, generation, goal)
-        if boottime() - began < COLD_CAUGHT_UP_SECONDS:
+        generation = _apply_log_or_restore_file(archive, generation, goal)
+        if boottime() - began < COLD_CATCH_UP_FINAL_ROUND_SECONDS:
             return generation
 
 
-def _apply_or_restore(archive: Archive, generation: DatabaseGeneration, goal: Bookmark) -> DatabaseGeneration:
-    chain = archive.find_segment_chain(generation.applied, goal)
+def _apply_log_or_restore_file(
+    archive: Archive, generation: DatabaseFileGeneration, goal: Bookmark
+) -> DatabaseFileGeneration:
+    chain = archive.find_segment_chain(generation.applied_position, goal)
     if chain is not None:
         try:
             return _apply_log(archive, generation, goal, chain)
         except Corrupt as error:
-            return _restore(archive, generation, goal, error.summary)
-    return _restore(
-        archive, generation, goal, f"the log in cold storage does not continue from {generation.applied}"
+            return _restore_whole_file(archive, generation, goal, error.summary)
+    return _restore_whole_file(
+        archive,
+        generation,
+        goal,
+        f"the log in cold storage does not continue from {generation.applied_position}",
     )
 
 
 def _apply_log(
-    archive: Archive, generation: DatabaseGeneration, goal: Bookmark, chain: SegmentChain
-) -> DatabaseGeneration:
+    archive: Archive, generation: DatabaseFileGeneration, goal: Bookmark, chain: SegmentChain
+) -> DatabaseFileGeneration:
     reader = SegmentReader(archive.store)
     with DatabaseFileReplay(generation, goal) as replay:
         for segment_range in chain.ranges:
-            for encoded in reader.log_chunks(segment_range.segment, segment_range.after, segment_range.last):
-                replay.write(encoded)
+            for encoded in reader.read_log_chunks(
+                segment_range.segment, segment_range.after_position, segment_range.last_position
+            ):
+                replay.apply_chunk(encoded)
     return generation
 
 
-def _restore(
-    archive: Archive, generation: DatabaseGeneration, goal: Bookmark, reason: str
-) -> DatabaseGeneration:
-    fresh = DatabaseGeneration.create_empty(generation.directory, archive.database_id, reason)
-    fresh.set_goal_position(goal)
-    state = restore(archive, goal, RealFileSystem(), fresh.database)
-    fresh.set_applied_position(goal, IdempotencyKeys.decode(state.keys, goal.sequence))
+def _restore_whole_file(
+    archive: Archive, generation: DatabaseFileGeneration, goal: Bookmark, reason: str
+) -> DatabaseFileGeneration:
+    fresh = DatabaseFileGeneration.create_empty(generation.directory, archive.database_id, reason)
+    fresh.set_replay_target_position(goal)
+    state = restore(archive, goal, RealFileSystem(), fresh.database_path)
+    fresh.set_applied_position(goal, IdempotencyKeys.decode(state.encoded_idempotency_keys, goal.sequence))
     return fresh

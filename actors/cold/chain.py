@@ -16,59 +16,68 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cold.names import PositionKey, SegmentName
+from raylite.actors.cold.names import PositionSortKey, SegmentName
 from raylite.actors.cold.segment import SegmentIndex
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
 
-IndexReader = Callable[[SegmentName], SegmentIndex]
-_MAX_CACHED_POSITIONS: Final = 64
-"""The maximum number of log chunks in a segment for which `ChainFinder` caches the chunks' log positions.
+SegmentIndexReader = Callable[[SegmentName], SegmentIndex]
+_MAX_CACHED_POSITIONS_PER_SEGMENT: Final = 64
+"""The maximum number of log chunks in a segment for which `SegmentChainFinder` caches the chunks' log positions.
 
 The segments of one large entry all start and end at the same sequence number, so each is checked many times.
 """
 
 
 class SegmentRange(msgspec.Struct, frozen=True):
-    """The log chunks of a segment that follow `after`, up to `last`. The segment contains both positions."""
+    """The log chunks of a segment that follow `after_position`, up to `last_position`.
+
+    The segment contains both positions.
+    """
 
     segment: SegmentName
-    after: Bookmark
-    last: Bookmark
+    after_position: Bookmark
+    last_position: Bookmark
 
 
 class SegmentChain(msgspec.Struct, frozen=True):
-    """Consecutive ranges of log segments, beginning at `start`. `end_key` orders chains by where they end."""
+    """Consecutive ranges of log segments, beginning at `start`. `end_sort_key` orders chains by where they end."""
 
-    start: Bookmark
+    start_position: Bookmark
     ranges: tuple[SegmentRange, ...]
-    end_key: PositionKey
+    end_sort_key: PositionSortKey
 
     @property
-    def end(self) -> Bookmark:
+    def end_position(self) -> Bookmark:
         """The log position at which the chain ends."""
-        return self.ranges[-1].last if self.ranges else self.start
+        return self.ranges[-1].last_position if self.ranges else self.start_position
 
 
-class ChainFinder:
+class SegmentChainFinder:
     """Searches one database's log segments for chains: sequences of segments that form an unbroken log.
 
     It calls `read_index` only where the segments' object names do not show whether two segments join.
 
-    A segment whose index is corrupt is not used, and `corrupt` maps its name to the reason.
+    A segment whose index is corrupt is not used, and `corrupt_segments` maps its name to the reason.
     """
 
-    def __init__(self, names: Iterable[SegmentName], read_index: IndexReader) -> None:
-        self._read_index = read_index
-        self.corrupt: dict[SegmentName, str] = {}
-        self._positions: dict[SegmentName, frozenset[bytes]] = {}
-        self._names = sorted(names, key=lambda one: (one.after.epoch, one.after.sequence, one.end_key))
-        self._start_positions = [(one.after.epoch, one.after.sequence) for one in self._names]
-        self._running_max_ends = list(accumulate((one.end_key[:2] for one in self._names), max))
+    def __init__(self, names: Iterable[SegmentName], read_index: SegmentIndexReader) -> None:
+        self._segment_index_reader = read_index
+        self.corrupt_segments: dict[SegmentName, str] = {}
+        self._position_digests_by_segment: dict[SegmentName, frozenset[bytes]] = {}
+        self._segment_names = sorted(
+            names, key=lambda one: (one.after_position.epoch, one.after_position.sequence, one.end_sort_key)
+        )
+        self._start_positions = [
+            (one.after_position.epoch, one.after_position.sequence) for one in self._segment_names
+        ]
+        self._running_max_end_positions = list(
+            accumulate((one.end_sort_key[:2] for one in self._segment_names), max)
+        )
 
-    def longest_chain(self, start: Bookmark) -> SegmentChain:
+    def find_longest_chain(self, start: Bookmark) -> SegmentChain:
         """Return the chain from the complete entry `start` that extends furthest."""
-        return self._search(start, None)[0]
+        return self._search_depth_first(start, None)[0]
 
     def find_chain_to(self, start: Bookmark, goal: Bookmark) -> SegmentChain | None:
         """Return a chain from `start` that ends at the complete entry `goal`, or None if there is none."""
@@ -76,40 +85,43 @@ class ChainFinder:
             return SegmentChain(start, (), (goal.epoch, goal.sequence, True))
         if (start.epoch, start.sequence) >= (goal.epoch, goal.sequence):
             return None
-        chain, reached_goal = self._search(start, goal)
+        chain, reached_goal = self._search_depth_first(start, goal)
         return chain if reached_goal else None
 
-    def _search(self, start: Bookmark, goal: Bookmark | None) -> tuple[SegmentChain, bool]:
+    def _search_depth_first(self, start: Bookmark, goal: Bookmark | None) -> tuple[SegmentChain, bool]:
         """Search depth first, and return the best chain and whether it ends at `goal`.
 
         Each position is visited once, because all chains that lead to a position hold the same log.
         """
         range_to: dict[bytes, SegmentRange | None] = {start.digest: None}
-        best, end_key = start, (start.epoch, start.sequence, True)
+        best, end_sort_key = start, (start.epoch, start.sequence, True)
         stack = [start]
         while stack:
-            for segment_range, end in self._ranges_from(stack.pop(), goal):
-                if segment_range.last.digest in range_to:
+            for segment_range, end in self._ranges_starting_at(stack.pop(), goal):
+                if segment_range.last_position.digest in range_to:
                     continue
-                range_to[segment_range.last.digest] = segment_range
-                if goal is not None and segment_range.last.digest == goal.digest:
-                    return _build_chain_backwards(start, segment_range.last, range_to, end), True
-                stack.append(segment_range.last)
-                if end >= end_key:
-                    best, end_key = segment_range.last, end
-        return _build_chain_backwards(start, best, range_to, end_key), False
+                range_to[segment_range.last_position.digest] = segment_range
+                if goal is not None and segment_range.last_position.digest == goal.digest:
+                    return _build_chain_backwards(start, segment_range.last_position, range_to, end), True
+                stack.append(segment_range.last_position)
+                if end >= end_sort_key:
+                    best, end_sort_key = segment_range.last_position, end
+        return _build_chain_backwards(start, best, range_to, end_sort_key), False
 
-    def _ranges_from(
+    def _ranges_starting_at(
         self, position: Bookmark, goal: Bookmark | None
-    ) -> list[tuple[SegmentRange, PositionKey]]:
+    ) -> list[tuple[SegmentRange, PositionSortKey]]:
         """Return the segment ranges that start at `position` and do not pass `goal`, ordered by end position."""
         limit = (goal.epoch, goal.sequence, True) if goal else None
-        ranges: list[tuple[SegmentRange, PositionKey]] = []
+        ranges: list[tuple[SegmentRange, PositionSortKey]] = []
         for name in self._segments_covering(position):
-            if name.last.digest == position.digest or not self._segment_contains(name, position):
+            if name.last_position.digest == position.digest or not self._segment_contains(name, position):
                 continue
-            stops = [(name.last, name.end_key), *self._branch_points(name, position)]
-            if goal and limit and name.end_key >= limit and self._segment_contains(name, goal):
+            stops = [
+                (name.last_position, name.end_sort_key),
+                *self._other_segment_starts_within(name, position),
+            ]
+            if goal and limit and name.end_sort_key >= limit and self._segment_contains(name, goal):
                 stops.append((goal, limit))
             ranges += [
                 (SegmentRange(name, position, one), end) for one, end in stops if not limit or end <= limit
@@ -123,47 +135,52 @@ class ChainFinder:
         """
         here = (position.epoch, position.sequence)
         at = bisect_right(self._start_positions, here) - 1
-        while at >= 0 and self._running_max_ends[at] >= here:
-            if self._names[at].end_key[:2] >= here:
-                yield self._names[at]
+        while at >= 0 and self._running_max_end_positions[at] >= here:
+            if self._segment_names[at].end_sort_key[:2] >= here:
+                yield self._segment_names[at]
             at -= 1
 
-    def _branch_points(self, name: SegmentName, position: Bookmark) -> Iterable[tuple[Bookmark, PositionKey]]:
+    def _other_segment_starts_within(
+        self, name: SegmentName, position: Bookmark
+    ) -> Iterable[tuple[Bookmark, PositionSortKey]]:
         """Yield the positions after `position`, inside the segment `name`, at which other segments start."""
         first = bisect_left(self._start_positions, (position.epoch, position.sequence))
-        end = bisect_right(self._start_positions, name.end_key[:2])
-        starts = {one.after.digest: one.after for one in self._names[first:end]}
-        for digest in (position.digest, name.after.digest, name.last.digest):
+        end = bisect_right(self._start_positions, name.end_sort_key[:2])
+        starts = {one.after_position.digest: one.after_position for one in self._segment_names[first:end]}
+        for digest in (position.digest, name.after_position.digest, name.last_position.digest):
             starts.pop(digest, None)
         if not starts or not self._segment_contains(name, position, needs_index=True):
             return
-        index = self._read_index(name)
-        for indexed in index.log_chunks[index.count_up_to(position) :]:
+        index = self._segment_index_reader(name)
+        for indexed in index.log_chunks[index.count_chunks_up_to(position) :]:
             if indexed.position.digest in starts:
-                yield indexed.position, (indexed.position.epoch, indexed.position.sequence, indexed.last)
+                yield (
+                    indexed.position,
+                    (indexed.position.epoch, indexed.position.sequence, indexed.is_last_in_entry),
+                )
 
     def _segment_contains(self, name: SegmentName, position: Bookmark, *, needs_index: bool = False) -> bool:
-        if not needs_index and position.digest in (name.after.digest, name.last.digest):
+        if not needs_index and position.digest in (name.after_position.digest, name.last_position.digest):
             return True
         try:
-            if name not in self._positions:
-                index = self._read_index(name)
-                if len(index.log_chunks) > _MAX_CACHED_POSITIONS:
-                    return index.count_up_to(position) is not None
-                positions = (index.after, *(one.position for one in index.log_chunks))
-                self._positions[name] = frozenset(one.digest for one in positions)
-            return position.digest in self._positions[name]
+            if name not in self._position_digests_by_segment:
+                index = self._segment_index_reader(name)
+                if len(index.log_chunks) > _MAX_CACHED_POSITIONS_PER_SEGMENT:
+                    return index.count_chunks_up_to(position) is not None
+                positions = (index.after_position, *(one.position for one in index.log_chunks))
+                self._position_digests_by_segment[name] = frozenset(one.digest for one in positions)
+            return position.digest in self._position_digests_by_segment[name]
         except Corrupt as error:
-            self.corrupt[name] = error.summary
+            self.corrupt_segments[name] = error.summary
             return False
 
 
 def _build_chain_backwards(
-    start: Bookmark, end: Bookmark, range_to: dict[bytes, SegmentRange | None], end_key: PositionKey
+    start: Bookmark, end: Bookmark, range_to: dict[bytes, SegmentRange | None], end_sort_key: PositionSortKey
 ) -> SegmentChain:
     ranges: list[SegmentRange] = []
     segment_range = range_to[end.digest]
     while segment_range is not None:
         ranges.append(segment_range)
-        segment_range = range_to[segment_range.after.digest]
-    return SegmentChain(start, tuple(reversed(ranges)), end_key)
+        segment_range = range_to[segment_range.after_position.digest]
+    return SegmentChain(start, tuple(reversed(ranges)), end_sort_key)

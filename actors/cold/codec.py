@@ -14,14 +14,14 @@ import msgspec
 import zstandard
 
 from raylite.policies.errors import Corrupt
-from raylite.policies.versions import check_stored
+from raylite.policies.versions import check_stored_version
 
 T = TypeVar("T")
 
-VERSION: Final = 1
+ENVELOPE_VERSION: Final = 1
 CHECKSUM_BYTES: Final = 16
-_HEADER: Final = struct.Struct(">4sBxxxI")
-ENVELOPE_HEADER_BYTES: Final = _HEADER.size + CHECKSUM_BYTES
+_ENVELOPE_HEADER_STRUCT: Final = struct.Struct(">4sBxxxI")
+ENVELOPE_HEADER_BYTES: Final = _ENVELOPE_HEADER_STRUCT.size + CHECKSUM_BYTES
 _ZSTD_LEVEL: Final = 3
 
 
@@ -30,10 +30,10 @@ def checksum(data: bytes | memoryview) -> bytes:
     return blake2b(data, digest_size=CHECKSUM_BYTES).digest()
 
 
-def encode_envelope(magic: bytes, body: msgspec.Struct, version: int = VERSION) -> bytes:
+def encode_envelope(magic: bytes, body: msgspec.Struct, version: int = ENVELOPE_VERSION) -> bytes:
     """Encode `body` as an envelope: a header with magic number, version, length and checksum, then MessagePack."""
     encoded = msgspec.msgpack.encode(body)
-    header = _HEADER.pack(magic, version, len(encoded))
+    header = _ENVELOPE_HEADER_STRUCT.pack(magic, version, len(encoded))
     return b"".join((header, checksum(header + encoded), encoded))
 
 
@@ -41,7 +41,7 @@ def envelope_size(magic: bytes, head: bytes, where: str) -> int:
     """Return the size of the envelope that starts with `head`. Raise `Corrupt` if the header is invalid."""
     if len(head) < ENVELOPE_HEADER_BYTES:
         raise Corrupt("cold storage", where, f"the object's header is truncated ({len(head)} bytes)")
-    actual_magic, _, length = _HEADER.unpack_from(head)
+    actual_magic, _, length = _ENVELOPE_HEADER_STRUCT.unpack_from(head)
     if actual_magic != magic:
         raise Corrupt(
             "cold storage", where, f"the object starts with the wrong magic number (0x{actual_magic.hex()})"
@@ -51,11 +51,11 @@ def envelope_size(magic: bytes, head: bytes, where: str) -> int:
 
 def envelope_version(data: bytes) -> int:
     """Return the version of an envelope whose checksum has been verified."""
-    return int(_HEADER.unpack_from(data)[1])
+    return int(_ENVELOPE_HEADER_STRUCT.unpack_from(data)[1])
 
 
 def decode_envelope(
-    magic: bytes, data: bytes, kind: type[T], where: str, max_version: int = VERSION
+    magic: bytes, data: bytes, kind: type[T], where: str, max_version: int = ENVELOPE_VERSION
 ) -> tuple[T, int]:
     """Decode the envelope at the start of `data`, and return its body and the envelope's size.
 
@@ -66,17 +66,20 @@ def decode_envelope(
     body = data[ENVELOPE_HEADER_BYTES:size]
     if (
         len(data) < size
-        or checksum(data[: _HEADER.size] + body) != data[_HEADER.size : ENVELOPE_HEADER_BYTES]
+        or checksum(data[: _ENVELOPE_HEADER_STRUCT.size] + body)
+        != data[_ENVELOPE_HEADER_STRUCT.size : ENVELOPE_HEADER_BYTES]
     ):
         raise Corrupt("cold storage", where, "header checksum mismatch")
-    check_stored(f"cold storage object {where}", envelope_version(data), max_version)
+    check_stored_version(f"cold storage object {where}", envelope_version(data), max_version)
     try:
         return msgspec.msgpack.decode(body, type=kind), size
     except (ValueError, RecursionError) as error:
         raise Corrupt("cold storage", where, "the object's header has an invalid structure") from error
 
 
-def decode_object(magic: bytes, data: bytes, kind: type[T], where: str, max_version: int = VERSION) -> T:
+def decode_object(
+    magic: bytes, data: bytes, kind: type[T], where: str, max_version: int = ENVELOPE_VERSION
+) -> T:
     """Decode a stored object that consists of exactly one checksummed envelope, and return the envelope's body."""
     body, size = decode_envelope(magic, data, kind, where, max_version)
     if size != len(data):

@@ -23,22 +23,22 @@ from obstore.store import LocalStore
 from raylite.actors.cold import marker
 from raylite.actors.cold.object_store import (
     STORE_OPENERS_BY_SCHEME,
-    DeadlineStore,
     ObjectStore,
+    StoreWithTimeouts,
     translate_error,
 )
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex, wall_seconds
 from raylite.policies.errors import ParameterError, Unreachable
-from raylite.policies.limits import COLD_CALL_SECONDS, COLD_LEFTOVER_SECONDS
+from raylite.policies.limits import COLD_TEMP_FILE_EXPIRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS
 
 T = TypeVar("T")
 
-TEMPORARY: Final = "tmp"
-_MAX_DURABLE_FOLDERS: Final = 4096
+TEMPORARY_FOLDER: Final = "tmp"
+_MAX_REMEMBERED_FSYNCED_FOLDERS: Final = 4096
 """The maximum number of folders that a store remembers as fsynced. A forgotten folder is just fsynced again."""
-_MAX_MARKER_BYTES: Final = 4096
+_MAX_OWNER_MARKER_BYTES: Final = 4096
 """An upper bound on the size of the marker object, which records the system that owns a store."""
 _OBJECTS_PER_LIST_PAGE: Final = 1000
 """The page size of a listing, in objects. Each page has its own timeout."""
@@ -50,16 +50,16 @@ class FsyncCalls:
     They raise OSError.
     """
 
-    def file(self, path: Path) -> None:
+    def fsync_file(self, path: Path) -> None:
         """Make a file's contents durable."""
         _fsync(path, os.O_RDONLY)
 
-    def folder(self, path: Path) -> None:
+    def fsync_folder(self, path: Path) -> None:
         """Make a folder's entries durable."""
         _fsync(path, os.O_RDONLY | os.O_DIRECTORY)
 
 
-class FolderStore(DeadlineStore):
+class FolderStore(StoreWithTimeouts):
     """A `Store` in a local folder, which is created if necessary.
 
     If the fsync of a folder fails, the new object is removed again, so that nothing depends on an object that
@@ -69,7 +69,7 @@ class FolderStore(DeadlineStore):
     """
 
     def __init__(
-        self, path: Path, seconds: float = COLD_CALL_SECONDS, syncs: FsyncCalls | None = None
+        self, path: Path, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS, syncs: FsyncCalls | None = None
     ) -> None:
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -79,27 +79,27 @@ class FolderStore(DeadlineStore):
         self._path = path
         self._fsync_calls = syncs or FsyncCalls()
         self._lock = threading.Lock()
-        self._durable_folders: set[Path] = set()
-        self._marker_content, self._marker_path = b"", str(path / marker.NAME)
-        self._run(self._remove_stale_temporaries)
+        self._fsynced_folders: set[Path] = set()
+        self._owner_marker_content, self._owner_marker_path = b"", str(path / marker.FIRST_MARKER_NAME)
+        self._call_with_timeout(self._remove_stale_temporary_files)
 
     def put(self, name: str, data: bytes) -> None:
         """Create an object unless its name is taken. See `Store.put`."""
-        self._run(lambda: self._put(name, data))
+        self._call_with_timeout(lambda: self._put(name, data))
 
     def sync(self, name: str) -> None:
         """Make an object found by `list` durable by fsyncing its folder.
 
         Its bytes and the parent folders were fsynced before the object got its name.
         """
-        self._run(lambda: self._fsync_calls.folder((self._path / name).parent))
+        self._call_with_timeout(lambda: self._fsync_calls.fsync_folder((self._path / name).parent))
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
 
         def read_file() -> bytes | None:
             try:
-                with self._file(name).open("rb") as file:
+                with self._object_path(name).open("rb") as file:
                     left = os.fstat(file.fileno()).st_size - first
                     if left <= 0:
                         return b""
@@ -108,21 +108,21 @@ class FolderStore(DeadlineStore):
             except (FileNotFoundError, IsADirectoryError):
                 return None
 
-        return b"" if size == 0 else self._run(read_file)
+        return b"" if size == 0 else self._call_with_timeout(read_file)
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """List the objects under `prefix` whose names sort after `after`, in order of name."""
         objects, found = self._scan_objects(prefix.strip("/"), after), list[ObjectInfo]()
         while True:
-            found += (page := self._run(lambda: [*islice(objects, _OBJECTS_PER_LIST_PAGE)]))
+            found += (page := self._call_with_timeout(lambda: [*islice(objects, _OBJECTS_PER_LIST_PAGE)]))
             if len(page) < _OBJECTS_PER_LIST_PAGE:
                 return sorted(found)
 
     def delete(self, name: str) -> None:
         """Delete an object, if it exists."""
-        self._run(lambda: self._file(name).unlink(missing_ok=True))
+        self._call_with_timeout(lambda: self._object_path(name).unlink(missing_ok=True))
 
-    def _file(self, name: str) -> Path:
+    def _object_path(self, name: str) -> Path:
         """Return an object's path. Raise `ValueError` for a name that leads out of the folder."""
         if name.startswith("/") or ".." in name.split("/"):
             raise ValueError(f"{name!r} is not a valid object name")
@@ -131,7 +131,7 @@ class FolderStore(DeadlineStore):
     def _scan_objects(self, folder: str, after: str) -> Iterator[ObjectInfo]:
         """Yield the objects in a folder and below. An object that is deleted meanwhile may be left out."""
         try:
-            log_chunks = os.scandir(self._file(folder))
+            log_chunks = os.scandir(self._object_path(folder))
         except FileNotFoundError:
             return
         with log_chunks:
@@ -144,21 +144,21 @@ class FolderStore(DeadlineStore):
                         status = entry.stat()
                         yield ObjectInfo(name, status.st_size, status.st_mtime)
 
-    def _run(self, call: Callable[[], T], seconds: float | None = None) -> T:
+    def _call_with_timeout(self, call: Callable[[], T], seconds: float | None = None) -> T:
         def with_marker_checks() -> T:
-            self._check_marker()
+            self._check_owner_marker()
             found = call()
-            self._check_marker()
+            self._check_owner_marker()
             return found
 
-        return super()._run(with_marker_checks, seconds)
+        return super()._call_with_timeout(with_marker_checks, seconds)
 
-    def _check_marker(self) -> None:
+    def _check_owner_marker(self) -> None:
         try:
-            found = _read_marker(self._marker_path)
+            found = _read_owner_marker(self._owner_marker_path)
         except (FileNotFoundError, NotADirectoryError):
             found = b""
-        if self._marker_content not in (b"", found):
+        if self._owner_marker_content not in (b"", found):
             reason = (
                 "the marker file that identifies this storage is missing or has changed, "
                 "so the directory was replaced or its disk is not mounted"
@@ -168,44 +168,44 @@ class FolderStore(DeadlineStore):
                 reason,
                 "Mount the disk or put the original directory back, then try again.",
             )
-        self._marker_content = found
+        self._owner_marker_content = found
 
     def _put(self, name: str, data: bytes) -> None:
-        target, temporary = self._file(name), self._path / TEMPORARY / token_hex(8)
+        target, temporary = self._object_path(name), self._path / TEMPORARY_FOLDER / token_hex(8)
         with contextlib.ExitStack() as undo:
             temporary.parent.mkdir(parents=True, exist_ok=True)
             with temporary.open("xb") as file:
                 undo.callback(_unlink_quietly, temporary)
                 file.write(data)
-            self._fsync_calls.file(temporary)
+            self._fsync_calls.fsync_file(temporary)
             self._make_folder(target.parent)
             with contextlib.suppress(FileExistsError):
                 _create_hard_link(temporary, target)
                 undo.callback(_unlink_quietly, target)
-            self._fsync_calls.folder(target.parent)
+            self._fsync_calls.fsync_folder(target.parent)
             undo.pop_all()
         _unlink_quietly(temporary)
 
     def _make_folder(self, folder: Path) -> None:
         """Create a folder and its parents inside the store, and make them durable."""
-        if folder in self._durable_folders or folder == self._path:
+        if folder in self._fsynced_folders or folder == self._path:
             return
         self._make_folder(folder.parent)
         folder.mkdir(exist_ok=True)
-        self._fsync_calls.folder(folder.parent)
+        self._fsync_calls.fsync_folder(folder.parent)
         with self._lock:
-            if len(self._durable_folders) >= _MAX_DURABLE_FOLDERS:
-                self._durable_folders.clear()
-            self._durable_folders.add(folder)
+            if len(self._fsynced_folders) >= _MAX_REMEMBERED_FSYNCED_FOLDERS:
+                self._fsynced_folders.clear()
+            self._fsynced_folders.add(folder)
 
-    def _remove_stale_temporaries(self) -> None:
+    def _remove_stale_temporary_files(self) -> None:
         """Remove temporary files that are so old that their writer must have died."""
-        folder = self._path / TEMPORARY
+        folder = self._path / TEMPORARY_FOLDER
         if not folder.is_dir():
             return
         for path in folder.iterdir():
             with contextlib.suppress(FileNotFoundError):
-                if path.stat().st_mtime < wall_seconds() - COLD_LEFTOVER_SECONDS:
+                if path.stat().st_mtime < wall_seconds() - COLD_TEMP_FILE_EXPIRY_SECONDS:
                     path.unlink()
 
 
@@ -218,14 +218,14 @@ def _create_hard_link(file: Path, name: Path) -> None:
         os.link(file, name)
 
 
-def _read_marker(path: str) -> bytes:
+def _read_owner_marker(path: str) -> bytes:
     """Return the bytes of the marker file that names the store's owner.
 
     This runs before and after every request, so it uses only three system calls.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        return os.read(descriptor, _MAX_MARKER_BYTES)
+        return os.read(descriptor, _MAX_OWNER_MARKER_BYTES)
     finally:
         os.close(descriptor)
 
@@ -233,12 +233,12 @@ def _read_marker(path: str) -> bytes:
 def _fsync(path: Path, flags: int) -> None:
     descriptor = os.open(path, flags | os.O_CLOEXEC)
     try:
-        machine.here.sync(descriptor)
+        machine.current_machine.sync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def open_store(address: str, seconds: float = COLD_CALL_SECONDS) -> Store:
+def open_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS) -> Store:
     """Open the store at a folder's absolute path, or at an `s3://`, `gs://` or `az://` URL.
 
     Raises `ParameterError` for any other address, and `NotAllowed` or `Unreachable` if the folder cannot be
@@ -256,7 +256,7 @@ def open_store(address: str, seconds: float = COLD_CALL_SECONDS) -> Store:
     return FolderStore(Path(address), seconds)
 
 
-def open_existing_store(address: str, seconds: float = COLD_CALL_SECONDS) -> Store | None:
+def open_existing_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS) -> Store | None:
     """Open a store only to read it, without creating or tidying its folder. Return None if there is no such folder."""
     if "://" in address:
         return open_store(address, seconds)

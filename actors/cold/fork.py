@@ -16,23 +16,29 @@ import msgspec
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, RestorePlan
 from raylite.actors.cold.codec import encode_envelope
-from raylite.actors.cold.manifest import LogTail, Manifest, SnapshotState, read_manifest, write_manifest
+from raylite.actors.cold.manifest import (
+    AncestorLogRange,
+    Manifest,
+    SnapshotState,
+    read_manifest,
+    write_manifest,
+)
 from raylite.actors.cold.store import fetch_object
-from raylite.policies.bookmark import Bookmark, extend, origin
+from raylite.policies.bookmark import Bookmark, extend_log_digest, initial_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
 
 _PIN_MAGIC: Final = b"RLCP"
 
 
-class ForkPin(msgspec.Struct, frozen=True, array_like=True):
+class ForkRetentionPin(msgspec.Struct, frozen=True, array_like=True):
     """The content of a pin: an object that stops retention from deleting the ancestor's objects that a fork needs.
 
     It holds the fork's id and the parent's bookmark, which only operators read.
     """
 
     fork_id: str
-    parent: str
+    parent_bookmark: str
 
 
 def fork_start_position(fork_id: str, parent: Bookmark) -> Bookmark:
@@ -41,8 +47,8 @@ def fork_start_position(fork_id: str, parent: Bookmark) -> Bookmark:
     It differs from the origin, so that a file that was built from the empty database is never mistaken for
     the fork's.
     """
-    start = origin(fork_id)
-    return Bookmark(0, 1, start.history, extend(start.digest, str(parent).encode()))
+    start = initial_bookmark(fork_id)
+    return Bookmark(0, 1, start.history, extend_log_digest(start.digest, str(parent).encode()))
 
 
 def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], float]) -> Manifest:
@@ -52,13 +58,13 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     `BookmarkError` if the archive does not lead to `goal`, or no longer does once the pins are written.
     """
     deadline = clock() + COLD_SNAPSHOT_TIMEOUT_SECONDS
-    plan = archive.plan(goal)
-    manifest = _fork_manifest(archive, plan, fork_id)
-    pin = encode_envelope(_PIN_MAGIC, ForkPin(fork_id, str(goal)))
-    for owner in sorted(manifest.ancestor_ids):
-        archive.store.put(names.pin_name(owner, fork_id), pin)
+    plan = archive.plan_restore(goal)
+    manifest = _build_fork_manifest(archive, plan, fork_id)
+    pin = encode_envelope(_PIN_MAGIC, ForkRetentionPin(fork_id, str(goal)))
+    for owner in sorted(manifest.ancestor_database_ids):
+        archive.store.put(names.fork_pin_name(owner, fork_id), pin)
         # Without the pin, retention would delete objects that the fork needs.
-        fetch_object(archive.store, names.pin_name(owner, fork_id))
+        fetch_object(archive.store, names.fork_pin_name(owner, fork_id))
     _check_source_snapshot(archive, plan)
     if clock() > deadline:
         raise Unreachable(
@@ -68,46 +74,58 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     return write_manifest(archive.store, manifest)
 
 
-def _fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifest:
-    parent, ranges = plan.manifest, plan.chain.ranges
-    last = archive.last_complete_chunk(ranges)
-    time_us = last.time_us if last else parent.state.time_us
-    tails, part = [*parent.tails], list[str]()
-    sizes = {str(name): one.size for name, one in archive.list_segments(plan.chain.start)} if ranges else {}
-    after = plan.chain.start
+def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifest:
+    parent, ranges = plan.manifest, plan.segment_chain.ranges
+    last = archive.find_last_entry_end(ranges)
+    time_us = last.time_us if last else parent.snapshot_state.time_us
+    tails, part = [*parent.ancestor_log_ranges], list[str]()
+    sizes = (
+        {str(name): one.size for name, one in archive.list_segments(plan.segment_chain.start_position)}
+        if ranges
+        else {}
+    )
+    after = plan.segment_chain.start_position
     for segment_range in ranges:
         part.append(str(segment_range.segment))
         # A tail uses every segment but its last in full. A recovery can abandon the end of a segment, so a
         # new tail starts after such a segment.
-        if segment_range is ranges[-1] or segment_range.last != segment_range.segment.last:
+        if segment_range is ranges[-1] or segment_range.last_position != segment_range.segment.last_position:
             tails.append(
-                LogTail(after, segment_range.last, tuple(part), sum(sizes.get(name, 0) for name in part))
+                AncestorLogRange(
+                    after, segment_range.last_position, tuple(part), sum(sizes.get(name, 0) for name in part)
+                )
             )
-            after, part = segment_range.last, []
+            after, part = segment_range.last_position, []
     state = SnapshotState(
-        fork_id, fork_start_position(fork_id, plan.goal), time_us, _database_pages(archive, plan)
+        fork_id,
+        fork_start_position(fork_id, plan.target_position),
+        time_us,
+        _page_count_after_restore(archive, plan),
     )
-    return Manifest(state, parent.chunks, tuple(tails), str(plan.goal))
+    return Manifest(state, parent.chunks, tuple(tails), str(plan.target_position))
 
 
-def _database_pages(archive: Archive, plan: RestorePlan) -> int:
+def _page_count_after_restore(archive: Archive, plan: RestorePlan) -> int:
     """Return the size in pages of the database that `plan` restores, from the newest log entry that wrote pages."""
-    for segment_range in reversed(plan.chain.ranges):
-        index = archive.reader.read_index(segment_range.segment)
-        first, end = index.count_up_to(segment_range.after), index.count_up_to(segment_range.last)
+    for segment_range in reversed(plan.segment_chain.ranges):
+        index = archive.segment_reader.read_index(segment_range.segment)
+        first, end = (
+            index.count_chunks_up_to(segment_range.after_position),
+            index.count_chunks_up_to(segment_range.last_position),
+        )
         for indexed in reversed(index.log_chunks[first:end]):
-            if indexed.last and indexed.database_pages:
-                return indexed.database_pages
-    return plan.manifest.state.database_pages
+            if indexed.is_last_in_entry and indexed.database_page_count:
+                return indexed.database_page_count
+    return plan.manifest.snapshot_state.page_count
 
 
 def _check_source_snapshot(archive: Archive, plan: RestorePlan) -> None:
     """Raise `BookmarkError` if retention deleted the fork's source snapshot before the fork had pinned its objects."""
     try:
-        read_manifest(archive.store, plan.manifest.state.name)
+        read_manifest(archive.store, plan.manifest.snapshot_state.name)
     except Corrupt as error:
         raise BookmarkError(
-            str(plan.goal),
+            str(plan.target_position),
             "is no longer in this database's history in cold storage",
             "`raylite time-travel info` shows the range that can be restored.",
         ) from error

@@ -14,7 +14,7 @@ import msgspec
 from raylite.actors.cold.codec import decode_object, encode_envelope
 from raylite.actors.cold.names import (
     SNAPSHOT_CHUNK_DIGEST_BYTES,
-    PositionKey,
+    PositionSortKey,
     SegmentName,
     SnapshotChunkName,
     SnapshotName,
@@ -22,7 +22,7 @@ from raylite.actors.cold.names import (
 )
 from raylite.actors.cold.store import Store, fetch_object
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, ParameterError
 from raylite.policies.quorum import Members
 
@@ -34,20 +34,21 @@ class SnapshotState(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         time_us: The entry's timestamp.
-        database_pages: The size of the database.
-        epochs: Ascending pairs of an epoch and the sequence number of its first entry.
+        page_count: The size of the database.
+        epoch_starts: Ascending pairs of an epoch and the sequence number of its first entry.
         members: The newest membership in the log, or None if the log has none yet.
-        keys: The encoded table of idempotency keys. If it is empty, all keys up to this entry are forgotten.
+        encoded_idempotency_keys: The encoded table of idempotency keys. If it is empty, all keys up to this entry are
+            forgotten.
     """
 
     database_id: str
     bookmark: Bookmark
     time_us: int
-    database_pages: int
+    page_count: int
     page_size: int = PAGE_SIZE
-    epochs: tuple[tuple[int, int], ...] = ()
+    epoch_starts: tuple[tuple[int, int], ...] = ()
     members: Members | None = None
-    keys: bytes = b""
+    encoded_idempotency_keys: bytes = b""
 
     @property
     def name(self) -> SnapshotName:
@@ -56,16 +57,16 @@ class SnapshotState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SnapshotChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A manifest's reference to a snapshot chunk of `pages` consecutive pages.
+    """A manifest's reference to a snapshot chunk of `page_count` consecutive pages.
 
-    `size` is the object's size in bytes.
+    `size_bytes` is the object's size in bytes.
     """
 
     database_id: str
     upload_id: str
     digest: bytes
-    pages: int
-    size: int
+    page_count: int
+    size_bytes: int
 
     @property
     def name(self) -> SnapshotChunkName:
@@ -73,59 +74,64 @@ class SnapshotChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return SnapshotChunkName(self.database_id, self.upload_id, self.digest)
 
 
-class LogTail(msgspec.Struct, frozen=True, array_like=True):
-    """A range of an ancestor's log in a fork's manifest, from the complete entry `after` to the complete entry `last`.
+class AncestorLogRange(msgspec.Struct, frozen=True, array_like=True):
+    """A range of an ancestor's log in a fork's manifest, from the complete entry `after_position` to the complete entry
+    `last_position`.
 
-    `segments` names the consecutive, possibly overlapping, log segments that hold it. `size` is their total
+    `segment_names` names the consecutive, possibly overlapping, log segments that hold it. `size_bytes` is their total
     in bytes.
     """
 
-    after: Bookmark
-    last: Bookmark
-    segments: tuple[str, ...]
-    size: int
+    after_position: Bookmark
+    last_position: Bookmark
+    segment_names: tuple[str, ...]
+    size_bytes: int
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True):
     """Lists the objects in cold storage that make up one snapshot of a database.
 
-    The database's pages at `state` result from concatenating the snapshot chunks and then applying `tails`,
-    the ranges of log that a fork inherits from its ancestors.
+    The database's pages at `snapshot_state` result from concatenating the snapshot chunks and then applying
+    `ancestor_log_ranges`, the ranges of log that a fork inherits from its ancestors.
     """
 
-    state: SnapshotState
+    snapshot_state: SnapshotState
     chunks: tuple[SnapshotChunkRef, ...]
-    tails: tuple[LogTail, ...] = ()
+    ancestor_log_ranges: tuple[AncestorLogRange, ...] = ()
     parent_bookmark: str = ""
     """The parent's bookmark if this is a fork's first snapshot, for operators only."""
 
     @property
-    def end_key(self) -> PositionKey:
+    def end_sort_key(self) -> PositionSortKey:
         """The sort key of the snapshot's log position."""
-        return self.state.bookmark.epoch, self.state.bookmark.sequence, True
+        return self.snapshot_state.bookmark.epoch, self.snapshot_state.bookmark.sequence, True
 
     @property
     def snapshot_chunk_bytes(self) -> int:
         """The stored size of all snapshot chunks."""
-        return sum(one.size for one in self.chunks)
+        return sum(one.size_bytes for one in self.chunks)
 
     @property
-    def tail_bytes(self) -> int:
+    def ancestor_log_bytes(self) -> int:
         """The stored size of the log segments that a fork's snapshot inherits from its ancestors."""
-        return sum(one.size for one in self.tails)
+        return sum(one.size_bytes for one in self.ancestor_log_ranges)
 
     @property
-    def objects(self) -> set[str]:
+    def required_object_names(self) -> set[str]:
         """The names of all objects that the snapshot needs."""
         names = {str(one.name) for one in self.chunks}
-        return names.union(*(one.segments for one in self.tails))
+        return names.union(*(one.segment_names for one in self.ancestor_log_ranges))
 
     @property
-    def ancestor_ids(self) -> set[str]:
+    def ancestor_database_ids(self) -> set[str]:
         """The ids of the other databases whose objects the snapshot needs."""
         owners = {one.database_id for one in self.chunks}
-        owners.update(SegmentName.parse(name).database_id for one in self.tails for name in one.segments)
-        return owners - {self.state.database_id}
+        owners.update(
+            SegmentName.parse(name).database_id
+            for one in self.ancestor_log_ranges
+            for name in one.segment_names
+        )
+        return owners - {self.snapshot_state.database_id}
 
     def encode(self) -> bytes:
         """Encode the manifest as the bytes that are stored in cold storage."""
@@ -133,33 +139,36 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
     def validate(self, where: str) -> None:
         """Raise `Corrupt` unless the manifest is consistent and matches the object name `where`."""
-        state = self.state
+        state = self.snapshot_state
         if not is_valid_database_id(state.database_id) or str(state.name) != where:
             raise Corrupt(
                 "cold storage",
                 where,
                 "the database id, bookmark or time inside the snapshot does not match its object name",
             )
-        if state.bookmark.history != origin(state.database_id).history:
+        if state.bookmark.history != initial_bookmark(state.database_id).history:
             raise Corrupt("cold storage", where, "the snapshot has a bookmark of another database")
-        if state.page_size != PAGE_SIZE or state.database_pages < 1 or not self.chunks:
+        if state.page_size != PAGE_SIZE or state.page_count < 1 or not self.chunks:
             raise Corrupt(
                 "cold storage",
                 where,
                 f"the snapshot records an invalid database size "
-                f"({state.database_pages} pages of {state.page_size} bytes in "
+                f"({state.page_count} pages of {state.page_size} bytes in "
                 f"{len(self.chunks)} chunks)",
             )
-        if any(one.pages < 1 or len(one.digest) != SNAPSHOT_CHUNK_DIGEST_BYTES for one in self.chunks):
+        if any(one.page_count < 1 or len(one.digest) != SNAPSHOT_CHUNK_DIGEST_BYTES for one in self.chunks):
             raise Corrupt(
                 "cold storage", where, "the snapshot lists a chunk with no pages or with an invalid checksum"
             )
-        if not self.tails and sum(one.pages for one in self.chunks) != state.database_pages:
+        if not self.ancestor_log_ranges and sum(one.page_count for one in self.chunks) != state.page_count:
             raise Corrupt(
-                "cold storage", where, f"the snapshot's chunks do not add up to {state.database_pages} pages"
+                "cold storage", where, f"the snapshot's chunks do not add up to {state.page_count} pages"
             )
         try:
-            _ = self.objects, self.ancestor_ids  # both raise for an invalid object name
+            _ = (
+                self.required_object_names,
+                self.ancestor_database_ids,
+            )  # both raise for an invalid object name
         except ParameterError as error:
             raise Corrupt(
                 "cold storage", where, f"the snapshot's metadata is invalid: {error.summary}"
@@ -181,5 +190,5 @@ def write_manifest(store: Store, manifest: Manifest) -> Manifest:
     Every object that the new manifest lists must have been read back. Raises `Corrupt` if the stored manifest
     is corrupt.
     """
-    store.put(str(manifest.state.name), manifest.encode())
-    return read_manifest(store, manifest.state.name)
+    store.put(str(manifest.snapshot_state.name), manifest.encode())
+    return read_manifest(store, manifest.snapshot_state.name)

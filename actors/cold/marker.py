@@ -20,10 +20,10 @@ import msgspec
 from raylite.actors.cold.codec import decode_object, encode_envelope, envelope_version
 from raylite.actors.cold.store import Store
 from raylite.policies.errors import ForeignDirectory, NotAllowed, StorageFull, Unreachable
-from raylite.policies.versions import DATA_FORMAT
+from raylite.policies.versions import DATA_FORMAT_VERSION
 
-NAME: Final = "system"
-SUCCESSORS_FOLDER: Final = "successors"
+FIRST_MARKER_NAME: Final = "system"
+LATER_MARKERS_FOLDER: Final = "successors"
 _MAGIC: Final = b"RLCY"
 
 
@@ -37,87 +37,92 @@ class OwnerMarker(msgspec.Struct, frozen=True, array_like=True):
     registry_id: str = ""
 
 
-class _CurrentMarker(msgspec.Struct, frozen=True):
+class _CurrentOwnerMarker(msgspec.Struct, frozen=True):
     """A store's newest owner marker, the store's format version, and the object name that the next marker gets."""
 
     marker: OwnerMarker
-    version: int
-    next_name: str
+    format_version: int
+    next_marker_name: str
 
 
-def claim(store: Store, marker: OwnerMarker) -> None:
+def claim_store(store: Store, marker: OwnerMarker) -> None:
     """Make this system the owner of a store that has none. A system does this once, when cold storage is enabled.
 
     Raises `ForeignDirectory` if another system owns the store, and the store's errors.
     """
-    owner(store)  # refuses an unknown format before anything is written
-    store.put(NAME, _encode(marker))
-    check(store, marker.system_id)
+    find_store_owner(store)  # refuses an unknown format before anything is written
+    store.put(FIRST_MARKER_NAME, _encode_marker(marker))
+    check_store_owner(store, marker.system_id)
 
 
-def take_over(store: Store, marker: OwnerMarker, predecessor: str) -> None:
+def take_over_store(store: Store, marker: OwnerMarker, predecessor: str) -> None:
     """Transfer a store from `predecessor` to the system that was recovered from it. The call is idempotent.
 
     A system has at most one successor. Raises `ForeignDirectory` if a third system owns the store, and
-    otherwise as `check`.
+    otherwise as `check_store_owner`.
     """
-    current = _require_current(store)
+    current = _require_current_marker(store)
     if current.marker.system_id == predecessor:
-        store.put(current.next_name, _encode(marker))
-    check(store, marker.system_id)
+        store.put(current.next_marker_name, _encode_marker(marker))
+    check_store_owner(store, marker.system_id)
 
 
-def check(store: Store, system_id: str) -> None:
+def check_store_owner(store: Store, system_id: str) -> None:
     """Check that the store, as this node sees it, belongs to the system.
 
     Raises `Unreachable` if there is no marker, `ForeignDirectory` if another system owns the store, and as
-    `owner`.
+    `find_store_owner`.
     """
-    _require_owner(store, system_id)
+    _require_store_owner(store, system_id)
 
 
-def upgrade(store: Store, system_id: str) -> None:
+def check_owner_and_upgrade_format(store: Store, system_id: str) -> None:
     """Check that the system owns the store, and upgrade the store's recorded format version if it is older.
 
-    Raises as `check`.
+    Raises as `check_store_owner`.
     """
-    current = _require_owner(store, system_id)
-    if current.version < DATA_FORMAT:
+    current = _require_store_owner(store, system_id)
+    if current.format_version < DATA_FORMAT_VERSION:
         with suppress(NotAllowed, StorageFull):  # a store that takes no writes can still be read
-            store.put(current.next_name, _encode(current.marker))
-        check(store, system_id)  # a recovered system may have taken that name first
+            store.put(current.next_marker_name, _encode_marker(current.marker))
+        check_store_owner(store, system_id)  # a recovered system may have taken that name first
 
 
-def owner(store: Store) -> OwnerMarker | None:
+def find_store_owner(store: Store) -> OwnerMarker | None:
     """Return the marker that names the store's current owner, or None if the store has no owner.
 
     Raises `Corrupt` if the marker is corrupt, and `UnsupportedVersion` if the store has an unknown format.
     """
-    current = _read_current(store)
+    current = _read_current_marker(store)
     return None if current is None else current.marker
 
 
-def read(store: Store) -> OwnerMarker:
-    """Return the marker that names the store's current owner. Raise `Unreachable` if it has none. See `owner`."""
-    return _require_current(store).marker
+def read_store_owner(store: Store) -> OwnerMarker:
+    """Return the marker that names the store's current owner.
+
+    Raise `Unreachable` if it has none. See `find_store_owner`.
+    """
+    return _require_current_marker(store).marker
 
 
-def _encode(marker: OwnerMarker) -> bytes:
-    return encode_envelope(_MAGIC, marker, DATA_FORMAT)
+def _encode_marker(marker: OwnerMarker) -> bytes:
+    return encode_envelope(_MAGIC, marker, DATA_FORMAT_VERSION)
 
 
-def _read_current(store: Store) -> _CurrentMarker | None:
-    successors = store.list(SUCCESSORS_FOLDER)
-    name = successors[-1].name if successors else NAME
+def _read_current_marker(store: Store) -> _CurrentOwnerMarker | None:
+    successors = store.list(LATER_MARKERS_FOLDER)
+    name = successors[-1].name if successors else FIRST_MARKER_NAME
     data = store.read(name)
     if data is None:
         return None
-    marker = decode_object(_MAGIC, data, OwnerMarker, f"{store.address}/{name}", DATA_FORMAT)
-    return _CurrentMarker(marker, envelope_version(data), f"{SUCCESSORS_FOLDER}/{len(successors) + 1:08x}")
+    marker = decode_object(_MAGIC, data, OwnerMarker, f"{store.address}/{name}", DATA_FORMAT_VERSION)
+    return _CurrentOwnerMarker(
+        marker, envelope_version(data), f"{LATER_MARKERS_FOLDER}/{len(successors) + 1:08x}"
+    )
 
 
-def _require_current(store: Store) -> _CurrentMarker:
-    current = _read_current(store)
+def _require_current_marker(store: Store) -> _CurrentOwnerMarker:
+    current = _read_current_marker(store)
     if current is None:
         raise Unreachable(
             f"cold storage {store.address}",
@@ -129,8 +134,8 @@ def _require_current(store: Store) -> _CurrentMarker:
     return current
 
 
-def _require_owner(store: Store, system_id: str) -> _CurrentMarker:
-    current = _require_current(store)
+def _require_store_owner(store: Store, system_id: str) -> _CurrentOwnerMarker:
+    current = _require_current_marker(store)
     if current.marker.system_id != system_id:
         raise ForeignDirectory(store.address, f"system {current.marker.system_id}", f"system {system_id}")
     return current

@@ -13,16 +13,16 @@ import msgspec
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
 
-PositionKey = tuple[int, int, bool]
+PositionSortKey = tuple[int, int, bool]
 """A sort key for log positions: the epoch, the sequence number, and whether the entry is complete at the position."""
 
 SNAPSHOT_CHUNK_DIGEST_BYTES: Final = 32
-DATABASES: Final = "databases"
-TIME_RECORDS_FOLDER: Final = "times"
+DATABASES_FOLDER: Final = "databases"
+CLOCK_RECORDS_FOLDER: Final = "times"
 _DATABASE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _UPLOAD_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
 _TIMESTAMP_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
-_ENDS_ENTRY_BY_SUFFIX: Final = {"whole": True, "part": False}
+_IS_ENTRY_COMPLETE_BY_NAME_SUFFIX: Final = {"whole": True, "part": False}
 
 
 def is_valid_database_id(text: str) -> bool:
@@ -30,29 +30,29 @@ def is_valid_database_id(text: str) -> bool:
     return _DATABASE_ID_PATTERN.fullmatch(text) is not None
 
 
-def folder(database_id: str) -> str:
+def archive_folder(database_id: str) -> str:
     """Return the folder of a database's archive.
 
     Raise `ParameterError` if the id is not valid in an object name.
     """
     if not is_valid_database_id(database_id):
         raise ParameterError(f"{database_id[:200]!r} is not a valid database id for cold storage")
-    return f"{DATABASES}/{database_id}"
+    return f"{DATABASES_FOLDER}/{database_id}"
 
 
 def log_folder(database_id: str) -> str:
     """Return the folder of a database's log segments."""
-    return f"{folder(database_id)}/log"
+    return f"{archive_folder(database_id)}/log"
 
 
-def rescue_folder(database_id: str) -> str:
-    """Return the staging folder for log segments that a recovery found on followers. See `RescueStore`."""
-    return f"{folder(database_id)}/rescued"
+def recovery_staging_folder(database_id: str) -> str:
+    """Return the staging folder for log segments that a recovery found on followers. See `RecoveryStagingStore`."""
+    return f"{archive_folder(database_id)}/rescued"
 
 
 def snapshot_folder(database_id: str) -> str:
     """Return the folder of a database's snapshot manifests."""
-    return f"{folder(database_id)}/snapshots"
+    return f"{archive_folder(database_id)}/snapshots"
 
 
 def is_manifest(name: str) -> bool:
@@ -62,18 +62,18 @@ def is_manifest(name: str) -> bool:
 
 def snapshot_chunk_folder(database_id: str) -> str:
     """Return the folder of a database's own snapshot chunks, as opposed to those that a fork inherits."""
-    return f"{folder(database_id)}/chunks"
+    return f"{archive_folder(database_id)}/chunks"
 
 
-def pin_folder(database_id: str) -> str:
+def fork_pin_folder(database_id: str) -> str:
     """Return the folder of a database's pins: objects that forks write to stop retention from deleting shared data."""
-    return f"{folder(database_id)}/forks"
+    return f"{archive_folder(database_id)}/forks"
 
 
-def pin_name(database_id: str, fork_id: str) -> str:
+def fork_pin_name(database_id: str, fork_id: str) -> str:
     """Return the name of the pin object that stops retention from deleting what a fork needs of `database_id`."""
-    folder(fork_id)
-    return f"{pin_folder(database_id)}/{fork_id}"
+    archive_folder(fork_id)
+    return f"{fork_pin_folder(database_id)}/{fork_id}"
 
 
 def fork_id_of_pin(pin: str) -> str:
@@ -81,56 +81,59 @@ def fork_id_of_pin(pin: str) -> str:
     return pin.rpartition("/")[2]
 
 
-def time_record_name(seconds: float) -> str:
+def clock_record_name(seconds: float) -> str:
     """Return the name of an empty object that records a reading of the store's clock, in seconds since 1970."""
-    return f"{TIME_RECORDS_FOLDER}/{int(seconds):016x}"
+    return f"{CLOCK_RECORDS_FOLDER}/{int(seconds):016x}"
 
 
-def parse_time_record_name(name: str) -> float:
-    """Return the time that `time_record_name` encoded in an object name. Raise `Corrupt` if the name is invalid."""
+def parse_clock_record_name(name: str) -> float:
+    """Return the time that `clock_record_name` encoded in an object name. Raise `Corrupt` if the name is invalid."""
     return float(_parse_time(name.rpartition("/")[2], name))
 
 
-def entry_prefix(position: Bookmark) -> str:
+def listing_start_key(position: Bookmark) -> str:
     """Return a string that sorts just before the names of all objects that end at or after the position's entry."""
     return str(position)[: len("EEEEEEEE-SSSSSSSS-ssssssss")]
 
 
 class SegmentName(msgspec.Struct, frozen=True):
-    """The object name of a log segment, which holds the log chunks that follow `after`, up to `last`.
+    """The object name of a log segment, which holds the log chunks that follow `after_position`, up to `last_position`.
 
-    `last_us` is the timestamp of the last log chunk, and `ends_entry` says whether that chunk completes its
-    entry.
+    `last_timestamp_us` is the timestamp of the last log chunk, and `ends_with_complete_entry` says whether that chunk
+    completes its entry.
     """
 
     database_id: str
-    after: Bookmark
-    last: Bookmark
-    last_us: int
-    ends_entry: bool
+    after_position: Bookmark
+    last_position: Bookmark
+    last_timestamp_us: int
+    ends_with_complete_entry: bool
 
     def __str__(self) -> str:
-        end = "whole" if self.ends_entry else "part"
-        return f"{log_folder(self.database_id)}/{self.last}.{self.after}.{self.last_us:016x}.{end}"
+        end = "whole" if self.ends_with_complete_entry else "part"
+        folder = log_folder(self.database_id)
+        return f"{folder}/{self.last_position}.{self.after_position}.{self.last_timestamp_us:016x}.{end}"
 
     @property
-    def end_key(self) -> PositionKey:
+    def end_sort_key(self) -> PositionSortKey:
         """The sort key of the segment's last log position."""
-        return self.last.epoch, self.last.sequence, self.ends_entry
+        return self.last_position.epoch, self.last_position.sequence, self.ends_with_complete_entry
 
     @classmethod
     def parse(cls, name: str) -> SegmentName:
         """Parse the object name of a log segment. Raise `Corrupt` if it is invalid."""
         database_id, kind, rest = _split_object_name(name)
         parts = rest.split(".")
-        if kind != "log" or len(parts) != 4 or parts[3] not in _ENDS_ENTRY_BY_SUFFIX:
+        if kind != "log" or len(parts) != 4 or parts[3] not in _IS_ENTRY_COMPLETE_BY_NAME_SUFFIX:
             raise Corrupt("cold storage", name, "the object has an invalid name for a log segment")
         last, after = _parse_bookmark(parts[0], name), _parse_bookmark(parts[1], name)
         if (after.epoch, after.sequence) > (last.epoch, last.sequence) or after.digest == last.digest:
             raise Corrupt(
                 "cold storage", name, "the log segment's name gives an empty or reversed range of log entries"
             )
-        return cls(database_id, after, last, _parse_time(parts[2], name), _ENDS_ENTRY_BY_SUFFIX[parts[3]])
+        return cls(
+            database_id, after, last, _parse_time(parts[2], name), _IS_ENTRY_COMPLETE_BY_NAME_SUFFIX[parts[3]]
+        )
 
 
 class SnapshotName(msgspec.Struct, frozen=True):
@@ -147,7 +150,7 @@ class SnapshotName(msgspec.Struct, frozen=True):
         return f"{snapshot_folder(self.database_id)}/{self.bookmark}.{self.time_us:016x}"
 
     @property
-    def end_key(self) -> PositionKey:
+    def end_sort_key(self) -> PositionSortKey:
         """The sort key of the snapshot's log position."""
         return self.bookmark.epoch, self.bookmark.sequence, True
 
@@ -184,7 +187,7 @@ class SnapshotChunkName(msgspec.Struct, frozen=True):
 
 def _split_object_name(name: str) -> tuple[str, str, str]:
     parts = name.split("/")
-    if len(parts) != 4 or parts[0] != DATABASES or not is_valid_database_id(parts[1]):
+    if len(parts) != 4 or parts[0] != DATABASES_FOLDER or not is_valid_database_id(parts[1]):
         raise Corrupt("cold storage", name, "the object has an invalid name for a snapshot or log segment")
     return parts[1], parts[2], parts[3]
 

@@ -1,4 +1,5 @@
-"""A `Store` on S3, Google Cloud Storage or Azure, through `obstore` and the provider's usual environment variables.
+"""A `Store` on S3, Google Cloud Storage or Azure, through `obstore` and the provider's usual environment
+variables.
 
 Every call returns by its deadline, even if the underlying request hangs, as it can on a network file system.
 """
@@ -25,14 +26,14 @@ from obstore.store import from_url
 from raylite.actors.cold import aws_profile
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform.executor import DaemonExecutor
-from raylite.actors.platform.machine import describe_cause, token_hex
+from raylite.actors.platform.machine import describe_exception, token_hex
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
 from raylite.policies.limits import (
-    COLD_CALL_SECONDS,
-    COLD_CONFLICT_ATTEMPTS,
-    COLD_CONFLICT_SECONDS,
-    COLD_LEFTOVER_SECONDS,
+    COLD_TEMP_FILE_EXPIRY_SECONDS,
+    OBJECT_STORE_TIMEOUT_SECONDS,
+    PUT_CONFLICT_MAX_ATTEMPTS,
+    PUT_CONFLICT_RETRY_SECONDS,
 )
 
 if TYPE_CHECKING:  # obstore defines these names only for type checkers
@@ -42,32 +43,32 @@ import threading
 from typing import Generic
 
 from raylite.actors.platform import machine
-from raylite.policies.limits import COLD_HANGING_CALLS
+from raylite.policies.limits import MAX_HUNG_OBJECT_STORE_CALLS
 
 T = TypeVar("T")
 
-_CLOCK_FOLDER: Final = "clock"
-_MAX_MESSAGE_CHARACTERS: Final = 300
+_CLOCK_PROBE_FOLDER: Final = "clock"
+_MAX_ERROR_MESSAGE_CHARACTERS: Final = 300
 _MAX_REQUEST_RETRIES: Final = 3
 _OBJECTS_PER_LIST_PAGE: Final = 1000
-_MAX_OFFSET: Final = 1 << 62
+_MAX_READ_OFFSET: Final = 1 << 62
 _OS_ERROR_PATTERN: Final = re.compile(r"\(os error (\d+)\)")
 _PROVIDER_ERROR_PATTERN: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
 _NO_BUCKET_PATTERN: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
 _PRECONDITION_FAILED: Final = "412 Precondition Failed"
-_CONFLICT_BACKOFF: Final = Backoff(COLD_CONFLICT_SECONDS, COLD_CALL_SECONDS)
+_PUT_CONFLICT_BACKOFF: Final = Backoff(PUT_CONFLICT_RETRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS)
 _DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
-_DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
+_ACCESS_DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 _REQUEST_EXECUTOR: Final = DaemonExecutor(1024, "cold-storage")
 """The thread pool that sends requests to cold storage. The callers' own pools keep it far below its maximum size."""
 
 
-class DeadlineStore(Store):
+class StoreWithTimeouts(Store):
     """The base class of stores whose calls run on pooled threads. `seconds` is the deadline of one call."""
 
     def __init__(self, address: str, seconds: float) -> None:
-        self._address, self._seconds = address, seconds
-        self._runner = DeadlineRunner(f"cold storage {address}")
+        self._address, self._timeout_seconds = address, seconds
+        self._call_runner = TimeoutCallRunner(f"cold storage {address}")
 
     @property
     def address(self) -> str:
@@ -79,22 +80,22 @@ class DeadlineStore(Store):
 
         The probe is then deleted.
         """
-        name = f"{_CLOCK_FOLDER}/{token_hex(8)}"
+        name = f"{_CLOCK_PROBE_FOLDER}/{token_hex(8)}"
         self.put(name, b"raylite")
-        probes = self.list(_CLOCK_FOLDER)
-        now = next((one.modified for one in probes if one.name == name), None)
+        probes = self.list(_CLOCK_PROBE_FOLDER)
+        now = next((one.modified_at for one in probes if one.name == name), None)
         if now is None:
             raise Unreachable(
                 f"cold storage {self._address}", f"object {name} was written but is missing from the listing"
             )
         for one in probes:
-            if one.name == name or one.modified < now - COLD_LEFTOVER_SECONDS:
+            if one.name == name or one.modified_at < now - COLD_TEMP_FILE_EXPIRY_SECONDS:
                 self.delete(one.name)
         return now
 
-    def _run(self, call: Callable[[], T], seconds: float | None = None) -> T:
+    def _call_with_timeout(self, call: Callable[[], T], seconds: float | None = None) -> T:
         try:
-            return self._runner.run(call, seconds or self._seconds)
+            return self._call_runner.run(call, seconds or self._timeout_seconds)
         except (
             BaseError,
             OSError,
@@ -104,13 +105,13 @@ class DeadlineStore(Store):
             raise translate_error(self._address, error) from error
 
 
-class ObjectStore(DeadlineStore):
+class ObjectStore(StoreWithTimeouts):
     """A `Store` on an `obstore` backend.
 
     `seconds` is the deadline of one call, including the client's retries.
     """
 
-    def __init__(self, address: str, backend: Backend, seconds: float = COLD_CALL_SECONDS) -> None:
+    def __init__(self, address: str, backend: Backend, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS) -> None:
         super().__init__(address, seconds)
         self._backend = backend
 
@@ -118,23 +119,25 @@ class ObjectStore(DeadlineStore):
         """Create an object unless it exists, with a conditional request that returns once the object is durable."""
 
         def create_with_retries() -> None:
-            for attempt in range(COLD_CONFLICT_ATTEMPTS):
+            for attempt in range(PUT_CONFLICT_MAX_ATTEMPTS):
                 if attempt:
-                    machine.here.sleep(_CONFLICT_BACKOFF.delay(attempt - 1, machine.here.random()))
-                if self._create(name, data):
+                    machine.current_machine.sleep(
+                        _PUT_CONFLICT_BACKOFF.delay_seconds(attempt - 1, machine.current_machine.random())
+                    )
+                if self._put_if_absent(name, data):
                     return
             reason = (
                 f"the object {name!r} was not stored, "
-                f"because {COLD_CONFLICT_ATTEMPTS} attempts conflicted with other requests"
+                f"because {PUT_CONFLICT_MAX_ATTEMPTS} attempts conflicted with other requests"
             )
             raise Unreachable(f"cold storage {self._address}", reason)
 
-        self._run(create_with_retries)
+        self._call_with_timeout(create_with_retries)
 
     def sync(self, name: str) -> None:
         """Do nothing, because every object that a cloud provider lists is already durable. See `Store.sync`."""
 
-    def _create(self, name: str, data: bytes) -> bool:
+    def _put_if_absent(self, name: str, data: bytes) -> bool:
         """Send one conditional put. Return whether the object exists afterwards."""
         try:
             obstore.put(self._backend, name, data, mode="create", use_multipart=False)
@@ -157,7 +160,7 @@ class ObjectStore(DeadlineStore):
             try:
                 if size is None and not first:
                     return bytes(obstore.get(self._backend, name).bytes())
-                end = _MAX_OFFSET if size is None else first + size
+                end = _MAX_READ_OFFSET if size is None else first + size
                 return bytes(obstore.get_range(self._backend, name, start=first, end=end))
             except FileNotFoundError as error:
                 if _NO_BUCKET_PATTERN.search(str(error)):
@@ -170,7 +173,7 @@ class ObjectStore(DeadlineStore):
                     return b""
                 raise
 
-        return b"" if size == 0 else self._run(read_range)
+        return b"" if size == 0 else self._call_with_timeout(read_range)
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """List the objects under `prefix` whose names sort after `after`, in order of name.
@@ -184,7 +187,7 @@ class ObjectStore(DeadlineStore):
                 self._backend, prefix or None, offset=after or None, chunk_size=_OBJECTS_PER_LIST_PAGE
             )
         )
-        while page := self._run(lambda: next(pages, None)):  # each page has its own deadline
+        while page := self._call_with_timeout(lambda: next(pages, None)):  # each page has its own deadline
             found += [ObjectInfo(one["path"], one["size"], one["last_modified"].timestamp()) for one in page]
             if len(page) < _OBJECTS_PER_LIST_PAGE:  # only the last page is shorter
                 break
@@ -200,7 +203,7 @@ class ObjectStore(DeadlineStore):
                 if _NO_BUCKET_PATTERN.search(str(error)):
                     raise
 
-        self._run(delete_if_present)
+        self._call_with_timeout(delete_if_present)
 
 
 def translate_error(address: str, error: Exception) -> Error:
@@ -211,7 +214,7 @@ def translate_error(address: str, error: Exception) -> Error:
     )
     found = _OS_ERROR_PATTERN.search(text)
     number = error.errno if isinstance(error, OSError) and error.errno else int(found[1]) if found else 0
-    if isinstance(error, PermissionDeniedError | UnauthenticatedError) or number in _DENIED_ERRNOS:
+    if isinstance(error, PermissionDeniedError | UnauthenticatedError) or number in _ACCESS_DENIED_ERRNOS:
         return NotAllowed(
             f"access to cold storage {address} ({text})",
             "Check the credentials and permissions for cold storage.",
@@ -222,14 +225,14 @@ def translate_error(address: str, error: Exception) -> Error:
 
 
 @functools.lru_cache(maxsize=16)
-def open_remote_store(address: str, seconds: float = COLD_CALL_SECONDS) -> ObjectStore:
+def open_remote_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS) -> ObjectStore:
     """Open the store at `s3://bucket/path`, `gs://bucket/path` or `az://container/path`, without sending a request.
 
     Credentials, regions and endpoints come from the environment, and for S3 also from the AWS profile. Raises
     `ParameterError` if the address or the environment is incomplete. A process shares one client and its
     connections for each address, because a new client takes 16 ms to read certificates.
     """
-    profile = aws_profile.store_options() if address.startswith("s3://") else {}
+    profile = aws_profile.obstore_options_from_profile() if address.startswith("s3://") else {}
     allow_http = _allows_plain_http() or profile.get("endpoint", "").startswith("http://")
     options: ClientConfig = {"timeout": timedelta(seconds=seconds), "allow_http": allow_http}
     retries: RetryConfig = {"max_retries": _MAX_REQUEST_RETRIES, "retry_timeout": timedelta(seconds=seconds)}
@@ -250,26 +253,26 @@ STORE_OPENERS_BY_SCHEME: Final[dict[str, Callable[[str, float], Store]]] = dict.
 
 
 def _first_error_line(error: Exception, address: str) -> str:
-    return describe_cause(error, address).partition("\n")[0][:_MAX_MESSAGE_CHARACTERS]
+    return describe_exception(error, address).partition("\n")[0][:_MAX_ERROR_MESSAGE_CHARACTERS]
 
 
 def _allows_plain_http() -> bool:
     """Return whether the environment allows or names an endpoint without TLS, as local S3 servers need."""
-    names = (*aws_profile.ENDPOINT_VARIABLES, "AZURE_STORAGE_ENDPOINT")
+    names = (*aws_profile.ENDPOINT_ENV_VARS, "AZURE_STORAGE_ENDPOINT")
     flags = ("AWS_ALLOW_HTTP", "AZURE_ALLOW_HTTP")
     return any(os.environ.get(name, "").startswith("http://") for name in names) or any(
         os.environ.get(name, "").lower() in ("1", "true") for name in flags
     )
 
 
-class DeadlineRunner:
+class TimeoutCallRunner:
     """Runs each call on a pooled thread, and abandons the thread if the call misses its deadline.
 
     While `max_hanging` abandoned calls are still running, new calls are rejected.
     """
 
-    def __init__(self, what: str, max_hanging: int = COLD_HANGING_CALLS) -> None:
-        self._description, self._max_hanging_calls = what, max_hanging
+    def __init__(self, what: str, max_hanging: int = MAX_HUNG_OBJECT_STORE_CALLS) -> None:
+        self._target_description, self._max_hanging_calls = what, max_hanging
         self._lock = threading.Lock()
         self._hanging_call_count = 0
 
@@ -281,36 +284,36 @@ class DeadlineRunner:
         with self._lock:
             if self._hanging_call_count >= self._max_hanging_calls:
                 raise Unreachable(
-                    self._description,
+                    self._target_description,
                     f"{self._hanging_call_count} earlier requests timed out and have still not returned",
                 )
-        running = BackgroundCall(call, self._ended, _REQUEST_EXECUTOR.submit)
-        if not running.done.wait(seconds) and self._abandon(running):
-            raise Unreachable(self._description, f"no response within {seconds:g} s")
+        running = BackgroundCall(call, self._on_call_ended, _REQUEST_EXECUTOR.submit)
+        if not running.done_event.wait(seconds) and self._abandon_call(running):
+            raise Unreachable(self._target_description, f"no response within {seconds:g} s")
         return running.result()
 
-    def _abandon(self, running: BackgroundCall[T]) -> bool:
+    def _abandon_call(self, running: BackgroundCall[T]) -> bool:
         """Count a call that missed its deadline as hanging. Return False if it has just finished."""
         with self._lock:
-            if running.done.is_set():
+            if running.done_event.is_set():
                 return False
             running.is_abandoned = True
             self._hanging_call_count += 1
             return True
 
-    def _ended(self, running: BackgroundCall[T]) -> None:
+    def _on_call_ended(self, running: BackgroundCall[T]) -> None:
         with self._lock:
-            running.done.set()
+            running.done_event.set()
             if running.is_abandoned:
                 self._hanging_call_count -= 1
 
 
 def _mark_call_done(running: BackgroundCall[T]) -> None:
-    running.done.set()
+    running.done_event.set()
 
 
-def _start_thread(work: Callable[[], None]) -> None:
-    machine.here.thread(
+def _start_daemon_thread(work: Callable[[], None]) -> None:
+    machine.current_machine.start_thread(
         work, "cold-storage"
     )  # a daemon, so that a hanging store does not keep the process alive
 
@@ -319,37 +322,37 @@ class BackgroundCall(Generic[T]):
     """Runs a function in another thread, and holds its result or exception.
 
     The `start` argument supplies the thread. The `ended` callback runs after the function and must set
-    `done`.
+    `done_event`.
     """
 
     def __init__(
         self,
         call: Callable[[], T],
         ended: Callable[[BackgroundCall[T]], None] = _mark_call_done,
-        start: Callable[[Callable[[], None]], object] = _start_thread,
+        start: Callable[[Callable[[], None]], object] = _start_daemon_thread,
     ) -> None:
-        self.done = machine.here.event()
+        self.done_event = machine.current_machine.new_event()
         self.is_abandoned = False
-        self._call, self._ended = call, ended
+        self._function, self._on_ended = call, ended
         self._results: list[T] = []
         self._error: BaseException | None = None
         start(self._run)
 
     def wait(self) -> T:
         """Wait for the call without a deadline, and return its result or raise its error."""
-        self.done.wait()
+        self.done_event.wait()
         return self.result()
 
     def result(self) -> T:
-        """Return the call's result or raise its error. `done` must be set."""
+        """Return the call's result or raise its error. `done_event` must be set."""
         if self._error is not None:
             raise self._error
         return self._results[0]
 
     def _run(self) -> None:
         try:
-            self._results.append(self._call())
+            self._results.append(self._function())
         except BaseException as error:  # noqa: BLE001 - raised again in the thread that waits
             self._error = error
         finally:
-            self._ended(self)
+            self._on_ended(self)

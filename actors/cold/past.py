@@ -18,19 +18,19 @@ from raylite.actors.sqlite.engine import Engine, ExtensionFactories
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import FileSystem, RealFileSystem, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import BookmarkError, Corrupt, StorageFull
-from raylite.policies.limits import COLD_CACHE_BYTES, COLD_LEFTOVER_SECONDS
+from raylite.policies.limits import COLD_CACHE_BYTES, COLD_TEMP_FILE_EXPIRY_SECONDS
 from raylite.policies.status import Verified
 
 _CACHED_FILE_SUFFIX: Final = ".database"
-_PARTIAL_SUFFIX: Final = ".making"
+_PARTIAL_FILE_SUFFIX: Final = ".making"
 _EVICTION_GRACE_SECONDS: Final = 60.0
 """How long after its last request a cached file is kept even if the disk is full, so that the caller can open it."""
 
 
-class PastStateCache:
+class TimeTravelFileCache:
     """A directory of restored database files, which processes can share. `clock` returns seconds since 1970.
 
     A cached file is a complete database that never changes, so open it read-only and as immutable. Any later
@@ -40,30 +40,30 @@ class PastStateCache:
     def __init__(
         self, directory: Path, files: FileSystem, clock: Callable[[], float], limit: int = COLD_CACHE_BYTES
     ) -> None:
-        self._directory, self._files, self._clock, self._limit_bytes = directory, files, clock, limit
+        self._directory, self._file_system, self._clock, self._limit_bytes = directory, files, clock, limit
         files.make_directory(directory)
 
-    def file(self, archive: Archive, goal: Bookmark) -> Path:
+    def get_or_restore_file(self, archive: Archive, goal: Bookmark) -> Path:
         """Return the path of the database's file as of `goal`, and restore it if necessary.
 
         Raises as `restore`.
         """
-        if goal.history != origin(archive.database_id).history:
+        if goal.history != initial_bookmark(archive.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         path = self._directory / f"{archive.database_id}.{goal}{_CACHED_FILE_SUFFIX}"
-        if not self._touch(path):
+        if not self._mark_recently_used(path):
             try:
                 self._restore_file(archive, goal, path)
             except StorageFull:
-                if not self._evict(
+                if not self._evict_files(
                     path, 0, _EVICTION_GRACE_SECONDS
                 ):  # no other file could be evicted to free space
                     raise
                 self._restore_file(archive, goal, path)
-            self._evict(path, self._limit_bytes)
+            self._evict_files(path, self._limit_bytes)
         return path
 
-    def _touch(self, path: Path) -> bool:
+    def _mark_recently_used(self, path: Path) -> bool:
         try:
             os.utime(path, (self._clock(), self._clock()))
         except FileNotFoundError:
@@ -71,19 +71,19 @@ class PastStateCache:
         return True
 
     def _restore_file(self, archive: Archive, goal: Bookmark, path: Path) -> None:
-        partial_path = path.with_name(f"{path.stem}.{token_hex(4)}{_PARTIAL_SUFFIX}")
+        partial_path = path.with_name(f"{path.stem}.{token_hex(4)}{_PARTIAL_FILE_SUFFIX}")
         with contextlib.ExitStack() as undo:
-            undo.callback(self._discard, partial_path)
-            restore(archive, goal, self._files, partial_path)
-            self._files.rename(partial_path, path)
+            undo.callback(self._delete_file, partial_path)
+            restore(archive, goal, self._file_system, partial_path)
+            self._file_system.rename(partial_path, path)
             undo.pop_all()
-        self._touch(path)
+        self._mark_recently_used(path)
 
-    def _discard(self, path: Path) -> None:
+    def _delete_file(self, path: Path) -> None:
         with contextlib.suppress(OSError):
-            self._files.unlink(path)
+            self._file_system.unlink(path)
 
-    def _evict(self, kept: Path, limit: int, idle_seconds: float = 0.0) -> bool:
+    def _evict_files(self, kept: Path, limit: int, idle_seconds: float = 0.0) -> bool:
         """Remove abandoned partial files, and the least recently used files until the cache fits in `limit` bytes.
 
         `kept` and the files that were requested within `idle_seconds` stay. Returns whether a cached file was
@@ -96,7 +96,8 @@ class PastStateCache:
                 if path.suffix == _CACHED_FILE_SUFFIX:
                     found.append((status.st_mtime, path, status.st_size))
                 elif (
-                    path.suffix == _PARTIAL_SUFFIX and status.st_mtime < self._clock() - COLD_LEFTOVER_SECONDS
+                    path.suffix == _PARTIAL_FILE_SUFFIX
+                    and status.st_mtime < self._clock() - COLD_TEMP_FILE_EXPIRY_SECONDS
                 ):
                     path.unlink()
         size, has_evicted = sum(one for _, _, one in found), False
@@ -104,7 +105,7 @@ class PastStateCache:
             if size <= limit or used > self._clock() - idle_seconds:
                 break
             if path != kept:
-                self._discard(path)
+                self._delete_file(path)
                 size, has_evicted = size - one, True
         return has_evicted
 
@@ -115,11 +116,11 @@ def check_integrity(path: Path, extensions: ExtensionFactories) -> list[str]:
     The check needs `extensions` for the virtual tables and SQL functions that the schema uses.
     """
     config = Config(sqlite_heap_bytes=heap_limit_bytes() or DEFAULT_CONFIG.sqlite_heap_bytes)
-    with closing(Engine.past_state_reader(path, config, extensions)) as engine:
+    with closing(Engine.open_immutable_reader(path, config, extensions)) as engine:
         return engine.integrity_check()
 
 
-_READ_BYTES: Final = 256 * PAGE_SIZE
+_COMPARE_BUFFER_BYTES: Final = 256 * PAGE_SIZE
 _VOLATILE_HEADER_RANGES: Final = ((18, 20), (24, 28), (40, 44), (92, 100))
 """The byte ranges of page 1 that SQLite changes when it copies a database, and that a comparison ignores.
 
@@ -190,13 +191,13 @@ def _compare_files(goal: Bookmark, live: Path, restored: Path, extensions: Exten
 def _read_comparable_pages(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         first = True
-        while data := file.read(_READ_BYTES):
+        while data := file.read(_COMPARE_BUFFER_BYTES):
             if first:
-                data, first = _mask_header(data), False
+                data, first = _zero_volatile_header_bytes(data), False
             yield from (data[at : at + PAGE_SIZE] for at in range(0, len(data), PAGE_SIZE))
 
 
-def _mask_header(data: bytes) -> bytes:
+def _zero_volatile_header_bytes(data: bytes) -> bytes:
     head = bytearray(data)
     for begin, end in _VOLATILE_HEADER_RANGES:
         head[begin:end] = bytes(end - begin)

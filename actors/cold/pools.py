@@ -1,8 +1,8 @@
 """The threads for cold storage, which all databases of a process share.
 
 Each kind of work has its own pool, so that it cannot delay the others. Each database uses a pool through an
-`ExecutorLane`, so that it cannot take all of the threads. The simulator ignores executors, so no state passes
-between its processes.
+`ConcurrencyLimitedExecutor`, so that it cannot take all of the threads. The simulator ignores executors, so no state
+passes between its processes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.executor import DaemonExecutor, ExecutorLane
+from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonExecutor
 
 _UPLOAD_EXECUTOR: Final = DaemonExecutor(16, "cold-upload")
 _RESTORE_EXECUTOR: Final = DaemonExecutor(8, "cold-restore")
@@ -21,33 +21,33 @@ _READ_EXECUTOR: Final = DaemonExecutor(8, "cold-read")
 _QUERY_EXECUTOR: Final = DaemonExecutor(16, "cold-query")
 _MAINTENANCE_EXECUTOR: Final = DaemonExecutor(4, "cold-maintenance")
 _RESTORE_CHECK_EXECUTOR: Final = DaemonExecutor(2, "cold-drill")
-_RESTORE_CHECK_SLOT_SECONDS: Final = 3600.0
+_MAX_RESTORE_CHECK_SLOT_HOLD_SECONDS: Final = 3600.0
 """How long a test restore may hold its slot and delay other test restores. After that it continues without a slot."""
 
 
-def uploads() -> ExecutorLane:
+def create_upload_executor() -> ConcurrencyLimitedExecutor:
     """Return an executor with a limited share of threads, for one database's uploads."""
-    return ExecutorLane(_UPLOAD_EXECUTOR)
+    return ConcurrencyLimitedExecutor(_UPLOAD_EXECUTOR)
 
 
-def create_restore_lane() -> ExecutorLane:
+def create_restore_executor() -> ConcurrencyLimitedExecutor:
     """Return an executor with a limited share of the process's threads, for the downloads of a starting actor."""
-    return ExecutorLane(_RESTORE_EXECUTOR)
+    return ConcurrencyLimitedExecutor(_RESTORE_EXECUTOR)
 
 
-def reads() -> ExecutorLane:
+def create_read_executor() -> ConcurrencyLimitedExecutor:
     """Return an executor with a limited share of threads, for one database's time travel and forks."""
-    return ExecutorLane(_READ_EXECUTOR, 2)
+    return ConcurrencyLimitedExecutor(_READ_EXECUTOR, 2)
 
 
-def queries() -> ExecutorLane:
+def create_query_executor() -> ConcurrencyLimitedExecutor:
     """Return an executor with a limited share of threads, for one database's slow historical queries and checks."""
-    return ExecutorLane(_QUERY_EXECUTOR, 8)
+    return ConcurrencyLimitedExecutor(_QUERY_EXECUTOR, 8)
 
 
-def create_maintenance_lane() -> ExecutorLane:
+def create_maintenance_executor() -> ConcurrencyLimitedExecutor:
     """Return an executor with a limited share of threads, for one database's snapshots and retention."""
-    return ExecutorLane(_MAINTENANCE_EXECUTOR)
+    return ConcurrencyLimitedExecutor(_MAINTENANCE_EXECUTOR)
 
 
 @contextlib.asynccontextmanager
@@ -56,11 +56,11 @@ async def acquire_restore_check_slot() -> AsyncGenerator[None]:
 
     Each slot is a blocked thread of a small pool, so the limit applies across all event loops.
     """
-    loop, granted, finished = asyncio.get_running_loop(), asyncio.Event(), machine.here.event()
+    loop, granted, finished = asyncio.get_running_loop(), asyncio.Event(), machine.current_machine.new_event()
 
     def hold() -> None:
         loop.call_soon_threadsafe(granted.set)
-        finished.wait(_RESTORE_CHECK_SLOT_SECONDS)
+        finished.wait(_MAX_RESTORE_CHECK_SLOT_HOLD_SECONDS)
 
     holding = loop.run_in_executor(_RESTORE_CHECK_EXECUTOR, hold)
     try:

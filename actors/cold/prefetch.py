@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 from raylite.actors.cold import pools
-from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
+from raylite.actors.cold.access import ArchiveWorker, RevocableArchiveAccess
 from raylite.actors.cold.catch_up import catch_up
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies.system import Settings
 
 
@@ -24,17 +24,19 @@ async def prefetch(settings: Settings, database_id: str, path: Path) -> None:
     """
     if not settings.cold:
         return
-    access = ArchiveAccess(settings, database_id)
+    access = RevocableArchiveAccess(settings, database_id)
 
     def download() -> None:
-        directory = DatabaseDirectory.claim(path, 0)
+        directory = DatabaseDirectory.create_and_lock(path, 0)
         try:
-            catch_up(access.archive(), DatabaseGeneration.begin(directory, database_id))
+            catch_up(
+                access.open_archive(), DatabaseFileGeneration.create_from_previous(directory, database_id)
+            )
         finally:
-            directory.release()
+            directory.unlock()
 
     try:
-        await ArchiveWorker(access, pools.create_restore_lane()).run_in_thread(download)
+        await ArchiveWorker(access, pools.create_restore_executor()).run_in_thread(download)
     except asyncio.CancelledError:
         access.fence()
         raise

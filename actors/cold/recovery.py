@@ -3,7 +3,7 @@
 Every write that was acknowledged after the newest complete archived entry is lost. The log continues after
 that entry with an empty *recovery entry*, whose epoch is far above any earlier one. It therefore wins over
 anything that an old primary still uploads, and the epoch table distinguishes lost bookmarks from valid ones.
-The recovery entry is archived before any follower learns of it. It depends only on the `Rebuilt` record, so
+The recovery entry is archived before any follower learns of it. It depends only on the `RecoveryPoint` record, so
 every step can be repeated.
 
 Later entries that individual followers still have can be added first. They may never have been committed, so
@@ -23,21 +23,23 @@ from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log_index import LogBase
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
-from raylite.policies.limits import RECOVERY_EPOCHS
+from raylite.policies.limits import RECOVERY_EPOCH_JUMP
 from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import Rebuilt
+from raylite.policies.rebuilt import RecoveryPoint
 
 
-class RescueStore:
-    """A `Store` that stages a database's new log segments where no other reader sees them, until `publish`."""
+class RecoveryStagingStore:
+    """A `Store` that stages a database's new log segments where no other reader sees them, until
+    `publish_staged_segments`.
+    """
 
     def __init__(self, store: Store, database_id: str) -> None:
         self._store = store
         self._log_prefix, self._staging_prefix = (
             f"{names.log_folder(database_id)}/",
-            f"{names.rescue_folder(database_id)}/",
+            f"{names.recovery_staging_folder(database_id)}/",
         )
 
     @property
@@ -47,7 +49,7 @@ class RescueStore:
 
     def put(self, name: str, data: bytes) -> None:
         """Create an object unless its name is taken. See `Store.put`."""
-        self._store.put(self._staged_name(name), data)
+        self._store.put(self._staged_object_name(name), data)
 
     def sync(self, name: str) -> None:
         """Make sure that an object found by `list` is durable. See `Store.sync`."""
@@ -56,13 +58,13 @@ class RescueStore:
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
         found = self._store.read(name, first, size)
-        return self._store.read(self._staged_name(name), first, size) if found is None else found
+        return self._store.read(self._staged_object_name(name), first, size) if found is None else found
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """List the objects under `prefix` whose names sort after `after`, in order of name."""
         found = {one.name: one for one in self._store.list(prefix, after)}
         if f"{prefix}/" == self._log_prefix:
-            for one in self._store.list(self._staging_prefix.rstrip("/"), self._staged_name(after)):
+            for one in self._store.list(self._staging_prefix.rstrip("/"), self._staged_object_name(after)):
                 name = one.name.replace(self._staging_prefix, self._log_prefix)
                 found.setdefault(name, msgspec.structs.replace(one, name=name))
         return [found[name] for name in sorted(found)]
@@ -70,13 +72,13 @@ class RescueStore:
     def delete(self, name: str) -> None:
         """Delete an object, if it exists."""
         self._store.delete(name)
-        self._store.delete(self._staged_name(name))
+        self._store.delete(self._staged_object_name(name))
 
     def now(self) -> float:
         """Return the time on the store's clock, in seconds since 1970."""
         return self._store.now()
 
-    def discard_staged(self) -> None:
+    def discard_staged_segments(self) -> None:
         """Delete all staged segments, newest first, so that an interruption leaves no gap."""
         for one in reversed(self._store.list(self._staging_prefix.rstrip("/"))):
             self._store.delete(one.name)
@@ -88,21 +90,21 @@ class RescueStore:
             one.name.replace(self._staging_prefix, self._log_prefix)
             for one in self._store.list(self._staging_prefix.rstrip("/"))
         ]
-        ends = [names.SegmentName.parse(one).last for one in found]
+        ends = [names.SegmentName.parse(one).last_position for one in found]
         return max([(one.epoch, one.sequence) for one in ends], default=(0, 0))
 
-    def publish(self) -> None:
+    def publish_staged_segments(self) -> None:
         """Move the staged segments into the log, where all readers see them.
 
         After an interruption, call it again.
         """
         staged = [one.name for one in self._store.list(self._staging_prefix.rstrip("/"))]
         for name in staged:
-            self._copy_to_log(name)
+            self._copy_segment_to_log_folder(name)
         for name in staged:
             self._store.delete(name)
 
-    def _copy_to_log(self, name: str) -> None:
+    def _copy_segment_to_log_folder(self, name: str) -> None:
         """Copy a staged segment into the log and read it back. Replace a corrupt object of the same name."""
         target, data = name.replace(self._staging_prefix, self._log_prefix), fetch_object(self._store, name)
         segment = names.SegmentName.parse(target)
@@ -114,12 +116,12 @@ class RescueStore:
             self._store.put(target, data)
             SegmentReader(self._store).verify(segment)
 
-    def _staged_name(self, name: str) -> str:
+    def _staged_object_name(self, name: str) -> str:
         return name.replace(self._log_prefix, self._staging_prefix)
 
 
-def plan_recovery(archive: Archive) -> Rebuilt:
-    """Return a `Rebuilt` record with the newest entry that the archive can recover, and the next epoch.
+def plan_recovery(archive: Archive) -> RecoveryPoint:
+    """Return a `RecoveryPoint` record with the newest entry that the archive can recover, and the next epoch.
 
     For an empty archive, that entry is the start of the log.
 
@@ -127,39 +129,41 @@ def plan_recovery(archive: Archive) -> Rebuilt:
     """
     archive_state = archive.inspect()
     listed = archive.list_segments()
-    epochs = [name.last.epoch for name, _ in listed] + [
-        name.bookmark.epoch for name, _ in archive.snapshots()
+    epochs = [name.last_position.epoch for name, _ in listed] + [
+        name.bookmark.epoch for name, _ in archive.list_snapshots()
     ]
-    epoch = max(epochs, default=0) + RECOVERY_EPOCHS
+    epoch = max(epochs, default=0) + RECOVERY_EPOCH_JUMP
     if archive_state is not None:
         archive_state.check_no_gap()
-        newest = archive_state.newest
-        return Rebuilt(str(newest.bookmark), newest.time_us, _epoch_table(archive, archive_state), epoch)
+        newest = archive_state.newest_restore_point
+        return RecoveryPoint(
+            str(newest.bookmark), newest.time_us, _read_epoch_starts(archive, archive_state), epoch
+        )
     if listed:
         raise Corrupt(
             "cold storage",
-            names.folder(archive.database_id),
+            names.archive_folder(archive.database_id),
             "log segments exist, but the snapshot that they start from is missing",
         )
-    return Rebuilt(str(origin(archive.database_id)), 0, (), epoch)
+    return RecoveryPoint(str(initial_bookmark(archive.database_id)), 0, (), epoch)
 
 
-def archive_recovery_entry(archive: Archive, rebuilt: Rebuilt, snapshot_upload: SnapshotUpload) -> None:
+def archive_recovery_entry(archive: Archive, rebuilt: RecoveryPoint, snapshot_upload: SnapshotUpload) -> None:
     """Upload the empty log entry that starts a recovered database's new epoch.
 
-    Idempotent. Raises as `Archive.upload`.
+    Idempotent. Raises as `Archive.upload_segment`.
     """
     after = Bookmark.parse(rebuilt.bookmark)
-    if after == origin(archive.database_id):
-        archive.bootstrap(snapshot_upload)
-    entry = _recovery_entry(rebuilt)
-    assert isinstance(entry.source, bytes), "an entry without pages is one log chunk"
-    archive.upload(after, [entry.source])
+    if after == initial_bookmark(archive.database_id):
+        archive.upload_empty_snapshot(snapshot_upload)
+    entry = _build_recovery_entry(rebuilt)
+    assert isinstance(entry.data_source, bytes), "an entry without pages is one log chunk"
+    archive.upload_segment(after, [entry.data_source])
 
 
-def recovered_log_base(rebuilt: Rebuilt, members: Members) -> LogBase:
+def recovered_log_base(rebuilt: RecoveryPoint, members: Members) -> LogBase:
     """Return the `LogBase` from which the followers' logs start after a recovery: just after the recovery entry."""
-    position = _recovery_entry(rebuilt).position
+    position = _build_recovery_entry(rebuilt).position
     return LogBase(position, members, (*rebuilt.epochs, (position.epoch, position.sequence)), rebuilt.time_us)
 
 
@@ -168,7 +172,9 @@ def read_archived_history(archive: Archive) -> LogHistory | None:
     try:
         archive_state = archive.inspect()
         return (
-            LogHistory(archive_state.newest.bookmark, _epoch_table(archive, archive_state))
+            LogHistory(
+                archive_state.newest_restore_point.bookmark, _read_epoch_starts(archive, archive_state)
+            )
             if archive_state
             else None
         )
@@ -176,21 +182,25 @@ def read_archived_history(archive: Archive) -> LogHistory | None:
         return None
 
 
-def _recovery_entry(rebuilt: Rebuilt) -> NewChunk:
+def _build_recovery_entry(rebuilt: RecoveryPoint) -> NewChunk:
     after, time_us = Bookmark.parse(rebuilt.bookmark), rebuilt.time_us
-    return EntryWriter(rebuilt.epoch, after, time_us, lambda: time_us).empty(version=rebuilt.piece_version)
+    return EntryWriter(rebuilt.epoch, after, time_us, lambda: time_us).create_empty_entry(
+        version=rebuilt.piece_version
+    )
 
 
-def _epoch_table(archive: Archive, archive_state: ArchiveState) -> tuple[tuple[int, int], ...]:
+def _read_epoch_starts(archive: Archive, archive_state: ArchiveState) -> tuple[tuple[int, int], ...]:
     """Return each epoch with the sequence number of its first entry, up to the newest archived entry."""
-    found = list(archive_state.manifest.state.epochs)
-    end = archive_state.newest.bookmark.sequence
-    for segment_range in archive_state.chain.ranges:
-        if found and found[-1][0] >= segment_range.last.epoch:
+    found = list(archive_state.manifest.snapshot_state.epoch_starts)
+    end = archive_state.newest_restore_point.bookmark.sequence
+    for segment_range in archive_state.segment_chain.ranges:
+        if found and found[-1][0] >= segment_range.last_position.epoch:
             continue  # skip reading a segment without a new epoch, because there may be thousands
-        index = archive.reader.read_index(segment_range.segment)
+        index = archive.segment_reader.read_index(segment_range.segment)
         for entry in index.log_chunks[
-            index.count_up_to(segment_range.after) : index.count_up_to(segment_range.last)
+            index.count_chunks_up_to(segment_range.after_position) : index.count_chunks_up_to(
+                segment_range.last_position
+            )
         ]:
             if entry.position.sequence <= end and (not found or found[-1][0] < entry.position.epoch):
                 found.append((entry.position.epoch, entry.position.sequence))

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from raylite.actors.cold.archive import Archive, RestorePlan
 from raylite.actors.cold.chain import SegmentRange
-from raylite.actors.cold.manifest import LogTail, SnapshotState
+from raylite.actors.cold.manifest import AncestorLogRange, SnapshotState
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.object_store import BackgroundCall
 from raylite.actors.cold.segment_reader import SegmentReader
@@ -25,18 +25,18 @@ from raylite.actors.core.chunk import (
     consecutive_page_runs,
     decode_header,
     decode_pages,
-    describe,
-    encoded_outcomes_of,
+    encoded_write_outcomes,
+    parse_chunk_metadata,
 )
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.core.log_index import record_epoch
+from raylite.actors.core.log_index import record_epoch_start
 from raylite.actors.platform import machine
 from raylite.actors.storage.files import FileSystem, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.backoff import Backoff
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_READS_AHEAD
+from raylite.policies.limits import RESTORE_PREFETCH_OBJECTS
 from raylite.policies.quorum import Members
 
 _SQLITE_MAGIC: Final = b"SQLite format 3\0"
@@ -53,7 +53,7 @@ def restore(archive: Archive, goal: Bookmark, files: FileSystem, path: Path) -> 
     corrupt: dict[str, str] = {}
     while True:
         try:
-            plan = archive.plan(goal, corrupt)
+            plan = archive.plan_restore(goal, corrupt)
         except (BookmarkError, Corrupt) as error:
             if not corrupt:
                 raise
@@ -77,7 +77,7 @@ def restore_by_plan(archive: Archive, plan: RestorePlan, files: FileSystem, path
         try:
             files.truncate(descriptor, 0)
             # Allocate first, so that nothing is downloaded if the disk is too full.
-            files.allocate(descriptor, plan.manifest.state.database_pages * PAGE_SIZE)
+            files.allocate(descriptor, plan.manifest.snapshot_state.page_count * PAGE_SIZE)
             state = _FileRestorer(archive, plan, files, descriptor).run()
             files.fdatasync(descriptor)
         except Exception:  # re-raised below
@@ -92,41 +92,44 @@ def restore_by_plan(archive: Archive, plan: RestorePlan, files: FileSystem, path
 class _FileRestorer:
     """Builds a database file from the snapshot and log segments of one `RestorePlan`.
 
-    `_position` is the position of the last applied log chunk. While a fork's inherited log is applied, it is
+    `_applied_position` is the position of the last applied log chunk. While a fork's inherited log is applied, it is
     a position in the ancestor's log.
     """
 
     def __init__(self, archive: Archive, plan: RestorePlan, files: FileSystem, descriptor: int) -> None:
-        self._archive, self._plan, self._files, self._descriptor = archive, plan, files, descriptor
-        state = plan.manifest.state
-        self._position = state.bookmark
-        self._time_us = state.time_us
+        self._archive, self._plan, self._file_system, self._fd = archive, plan, files, descriptor
+        state = plan.manifest.snapshot_state
+        self._applied_position = state.bookmark
+        self._last_timestamp_us = state.time_us
         self._page_count = 0
-        self._epochs = list(state.epochs)
+        self._epoch_starts = list(state.epoch_starts)
         self._members: Members | None = state.members
-        self._keys = IdempotencyKeys.decode(state.keys, state.bookmark.sequence)
+        self._idempotency_keys = IdempotencyKeys.decode(
+            state.encoded_idempotency_keys, state.bookmark.sequence
+        )
 
     def run(self) -> SnapshotState:
         self._write_snapshot_chunks()
-        for tail in self._plan.manifest.tails:
-            self._apply_tail(tail)
-        state = self._plan.manifest.state
-        if self._page_count != state.database_pages:
+        for tail in self._plan.manifest.ancestor_log_ranges:
+            self._apply_ancestor_log_range(tail)
+        state = self._plan.manifest.snapshot_state
+        if self._page_count != state.page_count:
             raise Corrupt(
                 "cold storage",
                 str(state.name),
-                f"snapshot has {self._page_count} pages, expected {state.database_pages}",
+                f"snapshot has {self._page_count} pages, expected {state.page_count}",
             )
-        self._position = state.bookmark
-        for where, chunks in self._read_log(self._plan.chain.ranges):
+        self._applied_position = state.bookmark
+        for where, chunks in self._read_log(self._plan.segment_chain.ranges):
             for encoded in chunks:
-                self._record_metadata(
-                    self._apply_log_chunk(encoded, where), encoded_outcomes_of(decode_header(encoded)[0])
+                self._record_chunk_metadata(
+                    self._apply_log_chunk(encoded, where), encoded_write_outcomes(decode_header(encoded)[0])
                 )
-        self._check_result()
+        self._check_restored_file()
         return SnapshotState(
-            state.database_id, self._position, self._time_us, self._page_count, PAGE_SIZE, tuple(self._epochs),
-            self._members, self._keys.encode(),
+            state.database_id, self._applied_position, self._last_timestamp_us, self._page_count,
+            PAGE_SIZE, tuple(self._epoch_starts),
+            self._members, self._idempotency_keys.encode(),
         )  # fmt: skip
 
     def _write_snapshot_chunks(self) -> None:
@@ -134,66 +137,68 @@ class _FileRestorer:
         for pages in map_with_read_ahead(
             lambda one: read_snapshot_chunk(store, one), self._plan.manifest.chunks
         ):
-            self._files.pwrite(self._descriptor, pages, self._page_count * PAGE_SIZE)
+            self._file_system.pwrite(self._fd, pages, self._page_count * PAGE_SIZE)
             self._page_count += len(pages) // PAGE_SIZE
 
-    def _apply_tail(self, tail: LogTail) -> None:
-        self._position = tail.after
-        for where, chunks in self._read_log(_tail_ranges(tail)):
+    def _apply_ancestor_log_range(self, tail: AncestorLogRange) -> None:
+        self._applied_position = tail.after_position
+        for where, chunks in self._read_log(_ancestor_segment_ranges(tail)):
             for encoded in chunks:
                 self._apply_log_chunk(encoded, where)
-        if self._position.digest != tail.last.digest:
-            raise Corrupt("cold storage", tail.segments[-1], f"log segment does not end at {tail.last}")
+        if self._applied_position.digest != tail.last_position.digest:
+            raise Corrupt(
+                "cold storage", tail.segment_names[-1], f"log segment does not end at {tail.last_position}"
+            )
 
     def _read_log(self, ranges: Iterable[SegmentRange]) -> Iterator[tuple[str, list[bytes]]]:
         store = self._archive.store
 
         def read(segment_range: SegmentRange) -> tuple[str, list[bytes]]:
-            chunks = SegmentReader(store).log_chunks(
-                segment_range.segment, segment_range.after, segment_range.last
+            chunks = SegmentReader(store).read_log_chunks(
+                segment_range.segment, segment_range.after_position, segment_range.last_position
             )
             return str(segment_range.segment), list(chunks)
 
         return map_with_read_ahead(read, ranges)
 
     def _apply_log_chunk(self, encoded: bytes, where: str) -> Chunk:
-        chunk = describe(self._position, encoded)
-        self._position = chunk.position
+        chunk = parse_chunk_metadata(self._applied_position, encoded)
+        self._applied_position = chunk.position
         try:
             header, pages = decode_pages(encoded)
         except Corrupt as error:
             raise Corrupt("cold storage", where, error.reason) from error
-        if pages.numbers and header.page_size != PAGE_SIZE:
+        if pages.page_numbers and header.page_size != PAGE_SIZE:
             raise Corrupt("cold storage", where, f"log entry {chunk.position} has an unexpected page size")
         for number, contents in consecutive_page_runs(pages):
-            self._files.pwrite(self._descriptor, contents, (number - 1) * PAGE_SIZE)
-        if header.last and header.database_pages:
-            self._page_count = header.database_pages
-            self._files.truncate(self._descriptor, self._page_count * PAGE_SIZE)
+            self._file_system.pwrite(self._fd, contents, (number - 1) * PAGE_SIZE)
+        if header.is_last_in_entry and header.database_page_count:
+            self._page_count = header.database_page_count
+            self._file_system.truncate(self._fd, self._page_count * PAGE_SIZE)
         return chunk
 
-    def _record_metadata(self, chunk: Chunk, outcomes: bytes) -> None:
+    def _record_chunk_metadata(self, chunk: Chunk, outcomes: bytes) -> None:
         """Add a log chunk's idempotency keys and their results, timestamp, epoch and membership to the restored state.
 
         This is not called for the log chunks that a fork inherits from its ancestors.
         """
-        self._keys.add(chunk.position.sequence, outcomes)
-        self._time_us = chunk.time_us
-        if not self._epochs or self._epochs[-1][0] != chunk.position.epoch:
-            record_epoch(self._epochs, chunk.position)
-        self._members = chunk.members or self._members
+        self._idempotency_keys.add_encoded_outcomes(chunk.position.sequence, outcomes)
+        self._last_timestamp_us = chunk.time_us
+        if not self._epoch_starts or self._epoch_starts[-1][0] != chunk.position.epoch:
+            record_epoch_start(self._epoch_starts, chunk.position)
+        self._members = chunk.new_members or self._members
 
-    def _check_result(self) -> None:
+    def _check_restored_file(self) -> None:
         """Raise `Corrupt` unless the restore ended at its goal, and the file has a SQLite header and the right size."""
-        goal = self._plan.goal
-        if self._position.digest != goal.digest:
+        goal = self._plan.target_position
+        if self._applied_position.digest != goal.digest:
             raise Corrupt(
                 "cold storage",
                 f"history up to bookmark {goal}",
-                f"the restore ended at a different bookmark, {self._position}",
+                f"the restore ended at a different bookmark, {self._applied_position}",
             )
-        head = self._files.pread(self._descriptor, len(_SQLITE_MAGIC), 0)
-        size = self._files.size(self._descriptor)
+        head = self._file_system.pread(self._fd, len(_SQLITE_MAGIC), 0)
+        size = self._file_system.size(self._fd)
         if head != _SQLITE_MAGIC or size != self._page_count * PAGE_SIZE:
             raise Corrupt(
                 "cold storage",
@@ -202,11 +207,11 @@ class _FileRestorer:
             )
 
 
-def _tail_ranges(tail: LogTail) -> Iterator[SegmentRange]:
-    position = tail.after
-    for text in tail.segments:
+def _ancestor_segment_ranges(tail: AncestorLogRange) -> Iterator[SegmentRange]:
+    position = tail.after_position
+    for text in tail.segment_names:
         name = SegmentName.parse(text)
-        last = tail.last if text == tail.segments[-1] else name.last
+        last = tail.last_position if text == tail.segment_names[-1] else name.last_position
         yield SegmentRange(name, position, last)
         position = last
 
@@ -216,7 +221,7 @@ T = TypeVar("T")
 
 
 def map_with_read_ahead(
-    job: Callable[[S], T], items: Iterable[S], width: int = COLD_READS_AHEAD
+    job: Callable[[S], T], items: Iterable[S], width: int = RESTORE_PREFETCH_OBJECTS
 ) -> Iterator[T]:
     """Yield `job(item)` for each item in order, with up to `width` jobs running or finished in advance.
 
@@ -225,17 +230,19 @@ def map_with_read_ahead(
     """
     running: deque[BackgroundCall[T]] = deque()
     for item in items:
-        running.append(BackgroundCall(partial(_with_retries, job, item)))
+        running.append(BackgroundCall(partial(_call_with_retries, job, item)))
         if len(running) == width:
             yield running.popleft().wait()
     while running:
         yield running.popleft().wait()
 
 
-def _with_retries(job: Callable[[S], T], item: S) -> T:
+def _call_with_retries(job: Callable[[S], T], item: S) -> T:
     for attempt in range(_MAX_DOWNLOAD_RETRIES):
         try:
             return job(item)
         except Unreachable:
-            machine.here.sleep(_DOWNLOAD_BACKOFF.delay(attempt, machine.here.random()))
+            machine.current_machine.sleep(
+                _DOWNLOAD_BACKOFF.delay_seconds(attempt, machine.current_machine.random())
+            )
     return job(item)

@@ -3,8 +3,8 @@
 For a live database, objects expire when they are older than the retention period by the store's clock. Only
 objects that precede a *base snapshot* are deleted. The base has been verified in full, and the log leads from
 it to its end. Manifests are deleted first. Log segments and snapshot chunks follow, once the pins and
-manifests of forks have been read. A snapshot chunk that no manifest lists stays for `COLD_GRACE_SECONDS`,
-which is longer than the upload of a snapshot may take.
+manifests of forks have been read. A snapshot chunk that no manifest lists stays for
+`UNREFERENCED_OBJECT_GRACE_SECONDS`, which is longer than the upload of a snapshot may take.
 
 For a deleted database, the manifests go first, so that it can no longer be forked and needs no objects
 itself. Its pins in its ancestors go next, and then all of its objects that no fork needs. A fork has its own
@@ -19,13 +19,17 @@ import msgspec
 
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, ArchiveState
-from raylite.actors.cold.chain import ChainFinder
+from raylite.actors.cold.chain import SegmentChainFinder
 from raylite.actors.cold.manifest import Manifest, read_manifest
-from raylite.actors.cold.names import PositionKey, SegmentName, SnapshotName
+from raylite.actors.cold.names import PositionSortKey, SegmentName, SnapshotName
 from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.policies.errors import Corrupt, ParameterError
-from raylite.policies.limits import COLD_CLOCK_SKEW_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
+from raylite.policies.limits import (
+    COLD_CLOCK_SKEW_SECONDS,
+    COLD_RETENTION_SECONDS,
+    UNREFERENCED_OBJECT_GRACE_SECONDS,
+)
 
 Clock = Callable[[], float]
 
@@ -34,18 +38,18 @@ class RetentionResult(msgspec.Struct, frozen=True):
     """The result of one retention pass, with the numbers of deleted objects.
 
     Attributes:
-        kept_from: The name of the base snapshot, before which objects were deleted, or "" if none is old
+        base_snapshot_name: The name of the base snapshot, before which objects were deleted, or "" if none is old
             enough.
-        problem: Why the pass stopped early, or "".
-        corrupt: The names of the corrupt objects that the pass found.
+        failure_reason: Why the pass stopped early, or "".
+        corrupt_object_names: The names of the corrupt objects that the pass found.
     """
 
-    snapshots: int = 0
-    segments: int = 0
-    snapshot_chunks: int = 0
-    kept_from: str = ""
-    problem: str = ""
-    corrupt: tuple[str, ...] = ()
+    deleted_snapshots: int = 0
+    deleted_segments: int = 0
+    deleted_snapshot_chunks: int = 0
+    base_snapshot_name: str = ""
+    failure_reason: str = ""
+    corrupt_object_names: tuple[str, ...] = ()
 
 
 class RetentionPass:
@@ -62,17 +66,17 @@ class RetentionPass:
         seconds: float = COLD_RETENTION_SECONDS,
         checked: SnapshotName | None = None,
     ) -> None:
-        if seconds < COLD_GRACE_SECONDS:
-            least = COLD_GRACE_SECONDS / 3600
+        if seconds < UNREFERENCED_OBJECT_GRACE_SECONDS:
+            least = UNREFERENCED_OBJECT_GRACE_SECONDS / 3600
             raise ParameterError(
                 f"a retention period of {seconds / 3600:g} hours is shorter than the minimum of {least:g} hours"
             )
-        self._archive, self._clock, self._seconds = archive, clock, seconds
+        self._archive, self._clock, self._retention_seconds = archive, clock, seconds
         self._store = archive.store
-        self.checked = checked
+        self.verified_snapshot_name = checked
 
     def delete_expired(self) -> RetentionResult:
-        """Delete the expired objects. See `update_trusted_time` for how their age is measured.
+        """Delete the expired objects. See `update_retention_reference_time` for how their age is measured.
 
         After an interruption, all retained history can be restored, and the next pass continues. Raises the
         store's errors.
@@ -81,67 +85,78 @@ class RetentionPass:
         skew = now - self._clock()
         if abs(skew) > COLD_CLOCK_SKEW_SECONDS:
             return RetentionResult(
-                problem=f"the clock of cold storage {self._store.address} differs from this node's clock by "
+                failure_reason=f"the clock of cold storage {self._store.address} differs from this node's clock by "
                 f"{skew:+.0f} s. Expired history is not deleted until the clocks agree"
             )
-        trusted = update_trusted_time(self._store, now)
+        trusted = update_retention_reference_time(self._store, now)
         if trusted is None:
             return RetentionResult()
         now = trusted
         try:
             archive_state = self._archive.inspect()
-            base = self._base_snapshot(archive_state, now - self._seconds) if archive_state else None
-            if base is not None and base.state.name != self.checked and self._has_older_objects(base):
-                check_snapshot(self._archive, base)
-                self.checked = base.state.name
+            base = (
+                self._find_base_snapshot(archive_state, now - self._retention_seconds)
+                if archive_state
+                else None
+            )
+            if (
+                base is not None
+                and base.snapshot_state.name != self.verified_snapshot_name
+                and self._has_objects_before(base)
+            ):
+                verify_snapshot_objects(self._archive, base)
+                self.verified_snapshot_name = base.snapshot_state.name
         except Corrupt as error:
-            return RetentionResult(problem=error.summary, corrupt=(error.where,))
+            return RetentionResult(failure_reason=error.summary, corrupt_object_names=(error.where,))
         if archive_state is not None and archive_state.problems:
-            return RetentionResult(problem="; ".join(archive_state.problems))
+            return RetentionResult(failure_reason="; ".join(archive_state.problems))
         return self._delete_expired_objects(base, now)
 
-    def _base_snapshot(self, archive_state: ArchiveState | None, horizon: float) -> Manifest | None:
+    def _find_base_snapshot(self, archive_state: ArchiveState | None, horizon: float) -> Manifest | None:
         """Return the newest snapshot written no later than `horizon` after which the archived log has no gap."""
-        for name, one in reversed(self._archive.snapshots()):
-            if archive_state is None or one.modified > horizon:
+        for name, one in reversed(self._archive.list_snapshots()):
+            if archive_state is None or one.modified_at > horizon:
                 continue
             listed = [segment for segment, _ in self._archive.list_segments(name.bookmark)]
-            segments = ChainFinder(listed, self._archive.reader.read_index)
-            if segments.find_chain_to(name.bookmark, archive_state.newest.bookmark) is not None:
+            segments = SegmentChainFinder(listed, self._archive.segment_reader.read_index)
+            if segments.find_chain_to(name.bookmark, archive_state.newest_restore_point.bookmark) is not None:
                 return read_manifest(self._store, name)
         return None
 
-    def _has_older_objects(self, base: Manifest) -> bool:
+    def _has_objects_before(self, base: Manifest) -> bool:
         """Return whether any snapshot or log segment precedes the snapshot `base`.
 
         If so, `base` must be verified before they are deleted.
         """
-        return any(_precedes(name, base.end_key) for name, _ in self._archive.snapshots()) or any(
-            _precedes(name, base.end_key) for name, _ in self._archive.list_segments()
-        )
+        return any(
+            _is_before_position(name, base.end_sort_key) for name, _ in self._archive.list_snapshots()
+        ) or any(_is_before_position(name, base.end_sort_key) for name, _ in self._archive.list_segments())
 
     def _delete_expired_objects(self, base: Manifest | None, now: float) -> RetentionResult:
-        horizon = now - self._seconds
+        horizon = now - self._retention_seconds
         snapshots = 0
         if base is not None:
-            for name, one in self._archive.snapshots():
-                if _precedes(name, base.end_key) and one.modified <= horizon:
+            for name, one in self._archive.list_snapshots():
+                if _is_before_position(name, base.end_sort_key) and one.modified_at <= horizon:
                     self._store.delete(one.name)
                     snapshots += 1
-        kept_from = str(base.state.name) if base else ""
+        kept_from = str(base.snapshot_state.name) if base else ""
         try:
             needed = find_needed_objects(self._store, self._archive.database_id, now)
         except Corrupt as error:
             return RetentionResult(
-                snapshots, kept_from=kept_from, problem=error.summary, corrupt=(error.where,)
+                snapshots,
+                base_snapshot_name=kept_from,
+                failure_reason=error.summary,
+                corrupt_object_names=(error.where,),
             )
         if needed is None:
-            return RetentionResult(snapshots, kept_from=kept_from)
-        segments = self._delete_unneeded(self._expired_segments(base, horizon), needed)
-        snapshot_chunks = self._delete_unneeded(self._old_snapshot_chunks(now), needed)
+            return RetentionResult(snapshots, base_snapshot_name=kept_from)
+        segments = self._delete_unneeded_objects(self._expired_segments(base, horizon), needed)
+        snapshot_chunks = self._delete_unneeded_objects(self._old_snapshot_chunks(now), needed)
         return RetentionResult(snapshots, segments, snapshot_chunks, kept_from)
 
-    def _delete_unneeded(self, objects: list[ObjectInfo], needed: set[str]) -> int:
+    def _delete_unneeded_objects(self, objects: list[ObjectInfo], needed: set[str]) -> int:
         unneeded = [one for one in objects if one.name not in needed]
         for one in unneeded:
             self._store.delete(one.name)
@@ -154,16 +169,18 @@ class RetentionPass:
         """
         if base is None:
             return []
-        floor = min(base.end_key, *(name.end_key for name, _ in self._archive.snapshots()))
+        floor = min(base.end_sort_key, *(name.end_sort_key for name, _ in self._archive.list_snapshots()))
         listed = self._archive.list_segments()
-        return [one for name, one in listed if _precedes(name, floor) and one.modified <= horizon]
+        return [
+            one for name, one in listed if _is_before_position(name, floor) and one.modified_at <= horizon
+        ]
 
     def _old_snapshot_chunks(self, now: float) -> list[ObjectInfo]:
         listed = self._store.list(names.snapshot_chunk_folder(self._archive.database_id))
-        return [one for one in listed if one.modified <= now - COLD_GRACE_SECONDS]
+        return [one for one in listed if one.modified_at <= now - UNREFERENCED_OBJECT_GRACE_SECONDS]
 
 
-def update_trusted_time(store: Store, now: float) -> float | None:
+def update_retention_reference_time(store: Store, now: float) -> float | None:
     """Return the time from which retention measures ages: a reading of the store's clock at least a day old.
 
     This also records a new reading once a day. Returns None if no reading is old enough.
@@ -173,36 +190,40 @@ def update_trusted_time(store: Store, now: float) -> float | None:
     """
     found: list[tuple[float, str]] = []
     has_recent_record = False
-    for one in store.list(names.TIME_RECORDS_FOLDER):
-        recorded = names.parse_time_record_name(one.name)
+    for one in store.list(names.CLOCK_RECORDS_FOLDER):
+        recorded = names.parse_clock_record_name(one.name)
         if recorded > now + 1:  # recorded by a clock that was ahead and has been corrected
             store.delete(one.name)
-        elif one.modified > now - COLD_GRACE_SECONDS:
+        elif one.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
             has_recent_record = True
         else:
             found.append((recorded, one.name))
     if not has_recent_record:
-        store.put(names.time_record_name(now), b"")
+        store.put(names.clock_record_name(now), b"")
     for _, name in sorted(found)[:-1]:
         store.delete(name)
     return max(found)[0] if found else None
 
 
-def check_snapshot(archive: Archive, manifest: Manifest) -> None:
+def verify_snapshot_objects(archive: Archive, manifest: Manifest) -> None:
     """Verify every object that a snapshot needs.
 
     Raise `Corrupt` with the name of the first missing or corrupt one.
     """
     for chunk in manifest.chunks:
         read_snapshot_chunk(archive.store, chunk)
-    for tail in manifest.tails:
-        for name in tail.segments:
-            archive.reader.verify(SegmentName.parse(name))
+    for tail in manifest.ancestor_log_ranges:
+        for name in tail.segment_names:
+            archive.segment_reader.verify(SegmentName.parse(name))
 
 
-def _precedes(name: SnapshotName | SegmentName, end_key: PositionKey) -> bool:
-    """Return whether a segment ends at or before `end_key`, or a snapshot is strictly before it."""
-    return name.end_key < end_key if isinstance(name, SnapshotName) else name.end_key <= end_key
+def _is_before_position(name: SnapshotName | SegmentName, end_sort_key: PositionSortKey) -> bool:
+    """Return whether a segment ends at or before `end_sort_key`, or a snapshot is strictly before it."""
+    return (
+        name.end_sort_key < end_sort_key
+        if isinstance(name, SnapshotName)
+        else name.end_sort_key <= end_sort_key
+    )
 
 
 def find_needed_objects(store: Store, database_id: str, now: float) -> set[str] | None:
@@ -212,13 +233,13 @@ def find_needed_objects(store: Store, database_id: str, now: float) -> set[str] 
     database's objects is deleted. `now` is the store's time. Raises `Corrupt` if a manifest cannot be read.
     """
     needed = objects_in_manifests(store, database_id)
-    own = f"{names.folder(database_id)}/"
+    own = f"{names.archive_folder(database_id)}/"
     found = list_fork_pins(store, database_id)
     for pin in found:
         named = objects_in_manifests(store, names.fork_id_of_pin(pin.name))
         if any(name.startswith(own) for name in named):
             needed |= named
-        elif pin.modified > now - COLD_GRACE_SECONDS:
+        elif pin.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
             return None
         else:
             store.delete(pin.name)
@@ -233,14 +254,14 @@ def objects_in_manifests(store: Store, database_id: str) -> set[str]:
     Raise `Corrupt` if one is unreadable.
     """
     found: set[str] = set()
-    for name, _ in Archive(store, database_id).snapshots():
-        found |= read_manifest(store, name).objects
+    for name, _ in Archive(store, database_id).list_snapshots():
+        found |= read_manifest(store, name).required_object_names
     return found
 
 
 def list_fork_pins(store: Store, database_id: str) -> list[ObjectInfo]:
     """List a database's pins: the objects that forks have written to stop retention from deleting shared data."""
-    return store.list(names.pin_folder(database_id))
+    return store.list(names.fork_pin_folder(database_id))
 
 
 def delete_archive(store: Store, database_id: str, now: float) -> bool:
@@ -252,21 +273,21 @@ def delete_archive(store: Store, database_id: str, now: float) -> bool:
     """
     archive = Archive(store, database_id)
     owners: set[str] = set()
-    for name, _ in archive.snapshots():
+    for name, _ in archive.list_snapshots():
         owners |= _read_ancestor_ids(store, name)
-    for name, _ in archive.snapshots():
+    for name, _ in archive.list_snapshots():
         store.delete(str(name))
     # After an interruption here, the ancestors' own retention deletes the leftover pins.
     for owner in sorted(owners):
-        store.delete(names.pin_name(owner, database_id))
+        store.delete(names.fork_pin_name(owner, database_id))
     needed = find_needed_objects(store, database_id, now)
     if needed is None:
         return False
     kept = needed.union(one.name for one in list_fork_pins(store, database_id))
-    for one in store.list(names.folder(database_id)):
+    for one in store.list(names.archive_folder(database_id)):
         if one.name not in kept:
             store.delete(one.name)
-    return not store.list(names.folder(database_id))
+    return not store.list(names.archive_folder(database_id))
 
 
 def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set[str]:
@@ -279,9 +300,9 @@ def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set
     found: set[str] = set()
     for pin in (pin for one in known for pin in list_fork_pins(store, one)):
         fork_id = names.fork_id_of_pin(pin.name)
-        if pin.modified > now - COLD_GRACE_SECONDS:
+        if pin.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
             continue
-        if not store.list(names.folder(fork_id)):
+        if not store.list(names.archive_folder(fork_id)):
             store.delete(pin.name)
         elif fork_id not in known:
             found.add(fork_id)
@@ -294,6 +315,6 @@ def _read_ancestor_ids(store: Store, name: SnapshotName) -> set[str]:
     An unreadable manifest gives an empty set, so that it can still be deleted.
     """
     try:
-        return read_manifest(store, name).ancestor_ids
+        return read_manifest(store, name).ancestor_database_ids
     except Corrupt:
         return set()

@@ -6,18 +6,19 @@ from typing import Final
 
 from raylite.actors.platform import machine
 
-_START_SPREAD_SECONDS: Final = 30.0
+_MAX_START_JITTER_SECONDS: Final = 30.0
 """The range of the random delay before overdue background work, so that databases that open together spread it out."""
-_MIN_DELAY_SECONDS: Final = 0.25
+_MIN_START_DELAY_SECONDS: Final = 0.25
 """The minimum delay before overdue background work, which lets the query that woke the database run first."""
 
 
-def overdue_start_delay(overdue_seconds: float, period_seconds: float) -> float:
+def start_delay_for_overdue_work(overdue_seconds: float, period_seconds: float) -> float:
     """Return a random delay for periodic work that is overdue.
 
     The delay shrinks as the work falls further behind, so that a database that is only woken briefly still gets to it.
     """
     slack = max(0.0, 1.0 - overdue_seconds / period_seconds)
     return min(
-        _MIN_DELAY_SECONDS + _START_SPREAD_SECONDS * slack * machine.here.random(), 0.1 * period_seconds
+        _MIN_START_DELAY_SECONDS + _MAX_START_JITTER_SECONDS * slack * machine.current_machine.random(),
+        0.1 * period_seconds,
     )

@@ -23,10 +23,10 @@ from raylite.actors.cold.codec import (
     encode_envelope,
 )
 from raylite.actors.cold.names import SegmentName, is_valid_database_id
-from raylite.actors.core.chunk import check_version, decode_header, describe
-from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_BYTES, Bookmark, origin
+from raylite.actors.core.chunk import check_version, decode_header, parse_chunk_metadata
+from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_ID_BYTES, Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
-from raylite.policies.limits import COLD_BLOCK_BYTES, COLD_OBJECT_BYTES
+from raylite.policies.limits import COLD_COMPRESSION_BLOCK_BYTES, MAX_COLD_OBJECT_BYTES
 
 MAGIC: Final = b"RLCS"
 TRAILER_BYTES: Final = CHECKSUM_BYTES
@@ -36,22 +36,22 @@ class IndexedChunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The record of one log chunk in a segment's index.
 
     Attributes:
-        number: The chunk's index within its entry.
-        last: Whether the chunk completes its entry.
-        database_pages: The size of the database after the entry, or 0 for an entry without pages.
-        block: The index of the compressed block that holds the chunk.
-        offset: The chunk's start in the uncompressed block, in bytes.
+        index_in_entry: The chunk's index within its entry.
+        is_last_in_entry: Whether the chunk completes its entry.
+        database_page_count: The size of the database after the entry, or 0 for an entry without pages.
+        block_index: The index of the compressed block that holds the chunk.
+        offset_in_block: The chunk's start in the uncompressed block, in bytes.
     """
 
     position: Bookmark
-    number: int
-    last: bool
+    index_in_entry: int
+    is_last_in_entry: bool
     time_us: int
     page_size: int
-    database_pages: int
-    block: int
-    offset: int
-    size: int
+    database_page_count: int
+    block_index: int
+    offset_in_block: int
+    size_bytes: int
 
 
 class CompressedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -61,8 +61,8 @@ class CompressedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     offset: int
-    size: int
-    raw_size: int
+    compressed_bytes: int
+    uncompressed_bytes: int
     checksum: bytes
 
 
@@ -70,7 +70,7 @@ class SegmentIndex(msgspec.Struct, frozen=True, array_like=True):
     """The index of a log segment, which lists its log chunks after the position `after`, in order."""
 
     database_id: str
-    after: Bookmark
+    after_position: Bookmark
     log_chunks: tuple[IndexedChunk, ...]
     blocks: tuple[CompressedBlock, ...]
 
@@ -78,14 +78,16 @@ class SegmentIndex(msgspec.Struct, frozen=True, array_like=True):
     def name(self) -> SegmentName:
         """The object name of the segment that this index describes."""
         last = self.log_chunks[-1]
-        return SegmentName(self.database_id, self.after, last.position, last.time_us, last.last)
+        return SegmentName(
+            self.database_id, self.after_position, last.position, last.time_us, last.is_last_in_entry
+        )
 
-    def count_up_to(self, position: Bookmark) -> int | None:
+    def count_chunks_up_to(self, position: Bookmark) -> int | None:
         """Return how many of the segment's log chunks lie at or before `position`, or None if it lacks that position.
 
         The result is 0 for `after`, the position just before the segment.
         """
-        if position.digest == self.after.digest:
+        if position.digest == self.after_position.digest:
             return 0
         return next(
             (n for n, one in enumerate(self.log_chunks, 1) if one.position.digest == position.digest), None
@@ -97,7 +99,7 @@ class SegmentIndex(msgspec.Struct, frozen=True, array_like=True):
             not self.log_chunks
             or not self.blocks
             or not is_valid_database_id(self.database_id)
-            or not _is_contiguous(self)
+            or not _has_consecutive_chunks(self)
         ):
             raise Corrupt(
                 "cold storage",
@@ -128,7 +130,7 @@ def encode_segment(database_id: str, after: Bookmark, chunks: Sequence[bytes]) -
     for block, group in enumerate(_group_into_blocks(chunks)):
         at = 0
         for encoded in group:
-            log_chunks.append(_index_chunk(position, encoded, block, at))
+            log_chunks.append(_build_index_record(position, encoded, block, at))
             position, at = log_chunks[-1].position, at + len(encoded)
         frames.append(compress(b"".join(group)))
         blocks.append(CompressedBlock(offset, len(frames[-1]), at, checksum(frames[-1])))
@@ -144,11 +146,11 @@ def decode_segment(data: bytes, where: str) -> tuple[SegmentIndex, list[bytes]]:
     if checksum(memoryview(data)[:-TRAILER_BYTES]) != data[-TRAILER_BYTES:]:
         raise Corrupt("cold storage", where, "checksum mismatch")
     index, first = decode_index(data, where)
-    if first + index.blocks[-1].offset + index.blocks[-1].size + TRAILER_BYTES != len(data):
+    if first + index.blocks[-1].offset + index.blocks[-1].compressed_bytes + TRAILER_BYTES != len(data):
         raise Corrupt(
             "cold storage", where, f"the log segment's size ({len(data)} bytes) does not match its index"
         )
-    frames = [data[first + one.offset : first + one.offset + one.size] for one in index.blocks]
+    frames = [data[first + one.offset : first + one.offset + one.compressed_bytes] for one in index.blocks]
     return index, list(decode_log_chunks(index, 0, len(index.log_chunks), frames, where))
 
 
@@ -166,18 +168,18 @@ def decode_log_chunks(
 
     `frames` starts with the zstd frame that holds the first of them. Raises `Corrupt` for any corruption.
     """
-    base = index.log_chunks[first].block
-    position = index.log_chunks[first - 1].position if first else index.after
+    base = index.log_chunks[first].block_index
+    position = index.log_chunks[first - 1].position if first else index.after_position
     current_block, raw = -1, b""
     for indexed in index.log_chunks[first:end]:
-        if indexed.block != current_block:
-            block = index.blocks[indexed.block]
-            frame, current_block = frames[indexed.block - base], indexed.block
+        if indexed.block_index != current_block:
+            block = index.blocks[indexed.block_index]
+            frame, current_block = frames[indexed.block_index - base], indexed.block_index
             if checksum(frame) != block.checksum:
-                raise Corrupt("cold storage", where, f"checksum mismatch in block {indexed.block}")
-            raw = decompress(frame, block.raw_size, where)
-        encoded = raw[indexed.offset : indexed.offset + indexed.size]
-        _check_chunk(position, encoded, indexed, where)
+                raise Corrupt("cold storage", where, f"checksum mismatch in block {indexed.block_index}")
+            raw = decompress(frame, block.uncompressed_bytes, where)
+        encoded = raw[indexed.offset_in_block : indexed.offset_in_block + indexed.size_bytes]
+        _check_chunk_against_index(position, encoded, indexed, where)
         position = indexed.position
         yield encoded
 
@@ -186,7 +188,7 @@ def _group_into_blocks(chunks: Sequence[bytes]) -> Iterator[list[bytes]]:
     group: list[bytes] = []
     size = 0
     for one in chunks:
-        if group and size + len(one) > COLD_BLOCK_BYTES:
+        if group and size + len(one) > COLD_COMPRESSION_BLOCK_BYTES:
             yield group
             group, size = [], 0
         group.append(one)
@@ -195,19 +197,20 @@ def _group_into_blocks(chunks: Sequence[bytes]) -> Iterator[list[bytes]]:
         yield group
 
 
-def _index_chunk(previous: Bookmark, encoded: bytes, block: int, offset: int) -> IndexedChunk:
+def _build_index_record(previous: Bookmark, encoded: bytes, block: int, offset: int) -> IndexedChunk:
     header, _ = decode_header(encoded)
-    position = describe(previous, encoded).position
+    position = parse_chunk_metadata(previous, encoded).position
     return IndexedChunk(
-        position, header.number, header.last, header.time_us, header.page_size, header.database_pages,
+        position, header.index_in_entry, header.is_last_in_entry, header.time_us, header.page_size,
+        header.database_page_count,
         block, offset, len(encoded),
     )  # fmt: skip
 
 
-def _check_chunk(previous: Bookmark, encoded: bytes, indexed: IndexedChunk, where: str) -> None:
+def _check_chunk_against_index(previous: Bookmark, encoded: bytes, indexed: IndexedChunk, where: str) -> None:
     check_version(encoded, f"a log entry in cold storage object {where}")
     try:
-        actual = _index_chunk(previous, encoded, indexed.block, indexed.offset)
+        actual = _build_index_record(previous, encoded, indexed.block_index, indexed.offset_in_block)
     except Corrupt as error:
         raise Corrupt("cold storage", where, f"invalid log entry: {error.reason}") from error
     if actual != indexed:
@@ -216,12 +219,12 @@ def _check_chunk(previous: Bookmark, encoded: bytes, indexed: IndexedChunk, wher
         )
 
 
-def _is_contiguous(index: SegmentIndex) -> bool:
+def _has_consecutive_chunks(index: SegmentIndex) -> bool:
     """Return whether the positions and timestamps in the index are valid for consecutive chunks of one log."""
-    positions = [index.after, *(one.position for one in index.log_chunks)]
-    history = origin(index.database_id).history
+    positions = [index.after_position, *(one.position for one in index.log_chunks)]
+    history = initial_bookmark(index.database_id).history
     is_well_formed = all(
-        one.history == history and len(one.history) == HISTORY_BYTES and len(one.digest) == DIGEST_BYTES
+        one.history == history and len(one.history) == HISTORY_ID_BYTES and len(one.digest) == DIGEST_BYTES
         and 0 <= one.epoch < 1 << 32 and 0 <= one.sequence < 1 << 64
         for one in positions
     )  # fmt: skip
@@ -237,16 +240,24 @@ def _has_valid_layout(index: SegmentIndex) -> bool:
     """Return whether the index's blocks are adjacent, and its log chunks fill them exactly."""
     offset = 0
     for one in index.blocks:
-        if one.offset != offset or one.size <= 0 or not 0 < one.raw_size <= COLD_OBJECT_BYTES:
+        if (
+            one.offset != offset
+            or one.compressed_bytes <= 0
+            or not 0 < one.uncompressed_bytes <= MAX_COLD_OBJECT_BYTES
+        ):
             return False
-        offset += one.size
+        offset += one.compressed_bytes
     raw_sizes = [0] * len(index.blocks)
     block = 0
     for indexed in index.log_chunks:
-        if not block <= indexed.block <= block + 1 or indexed.block >= len(raw_sizes) or indexed.size <= 0:
+        if (
+            not block <= indexed.block_index <= block + 1
+            or indexed.block_index >= len(raw_sizes)
+            or indexed.size_bytes <= 0
+        ):
             return False
-        block = indexed.block
-        if indexed.offset != raw_sizes[block]:
+        block = indexed.block_index
+        if indexed.offset_in_block != raw_sizes[block]:
             return False
-        raw_sizes[block] += indexed.size
-    return raw_sizes == [one.raw_size for one in index.blocks]
+        raw_sizes[block] += indexed.size_bytes
+    return raw_sizes == [one.uncompressed_bytes for one in index.blocks]

@@ -22,8 +22,8 @@ class _CachedSegment(msgspec.Struct, frozen=True):
     """A cached segment: its index, the offset of its first zstd frame, and its first bytes (all, if it is small)."""
 
     index: SegmentIndex
-    frames_offset: int
-    data: bytes
+    first_block_offset: int
+    leading_data: bytes
 
 
 class SegmentReader:
@@ -38,17 +38,17 @@ class SegmentReader:
 
         Raise `Corrupt` if the segment is missing, corrupt or does not match its name.
         """
-        return self._open(name).index
+        return self._get_cached_segment(name).index
 
-    def log_chunks(self, name: SegmentName, after: Bookmark, last: Bookmark) -> Iterator[bytes]:
+    def read_log_chunks(self, name: SegmentName, after: Bookmark, last: Bookmark) -> Iterator[bytes]:
         """Yield a segment's log chunks that follow `after`, up to `last`, verified by the running digest.
 
         Only the zstd frames that hold them are read. Raises `Corrupt` as `read_index` does, or if the segment
         lacks either position.
         """
-        cached = self._open(name)
+        cached = self._get_cached_segment(name)
         index = cached.index
-        first, end = index.count_up_to(after), index.count_up_to(last)
+        first, end = index.count_chunks_up_to(after), index.count_chunks_up_to(last)
         if first is None or end is None or first > end:
             raise Corrupt(
                 "cold storage",
@@ -57,34 +57,34 @@ class SegmentReader:
             )
         if first == end:
             return
-        blocks = index.blocks[index.log_chunks[first].block : index.log_chunks[end - 1].block + 1]
-        base, stop = blocks[0].offset, blocks[-1].offset + blocks[-1].size
-        data = cached.data[cached.frames_offset + base : cached.frames_offset + stop]
+        blocks = index.blocks[index.log_chunks[first].block_index : index.log_chunks[end - 1].block_index + 1]
+        base, stop = blocks[0].offset, blocks[-1].offset + blocks[-1].compressed_bytes
+        data = cached.leading_data[cached.first_block_offset + base : cached.first_block_offset + stop]
         if len(data) < stop - base:
-            data = fetch_range(self._store, str(name), cached.frames_offset + base, stop - base)
-        frames = [data[one.offset - base : one.offset - base + one.size] for one in blocks]
+            data = fetch_range(self._store, str(name), cached.first_block_offset + base, stop - base)
+        frames = [data[one.offset - base : one.offset - base + one.compressed_bytes] for one in blocks]
         yield from decode_log_chunks(index, first, end, frames, str(name))
 
     def verify(self, name: SegmentName) -> SegmentIndex:
         """Read and verify every byte of a segment, and return its index. Raise `Corrupt` for any mismatch."""
         index, _ = decode_segment(fetch_object(self._store, str(name)), str(name))
-        _check_name(index, name)
+        _check_index_matches_name(index, name)
         return index
 
     def clear_cache(self) -> None:
         """Free the cached segments."""
         self._cache.clear()
 
-    def _open(self, name: SegmentName) -> _CachedSegment:
+    def _get_cached_segment(self, name: SegmentName) -> _CachedSegment:
         cached = self._cache.get(name)
         if cached is None:
-            cached = self._read(name)
+            cached = self._fetch_segment_start(name)
             if len(self._cache) >= _MAX_CACHED_SEGMENTS:
                 del self._cache[next(iter(self._cache))]
             self._cache[name] = cached
         return cached
 
-    def _read(self, name: SegmentName) -> _CachedSegment:
+    def _fetch_segment_start(self, name: SegmentName) -> _CachedSegment:
         head = self._store.read(str(name), 0, _INITIAL_READ_BYTES)
         if head is None:
             raise Corrupt("cold storage", str(name), "object is missing")
@@ -92,11 +92,11 @@ class SegmentReader:
         if size > len(head) >= _INITIAL_READ_BYTES:
             head += fetch_range(self._store, str(name), len(head), size - len(head))
         index, first = decode_index(head, str(name))
-        _check_name(index, name)
+        _check_index_matches_name(index, name)
         return _CachedSegment(index, first, head)
 
 
-def _check_name(index: SegmentIndex, name: SegmentName) -> None:
+def _check_index_matches_name(index: SegmentIndex, name: SegmentName) -> None:
     if index.name != name:
         raise Corrupt(
             "cold storage", str(name), f"the object has the contents of another log segment, {index.name}"

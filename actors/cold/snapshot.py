@@ -21,14 +21,18 @@ from raylite.actors.cold.manifest import Manifest, SnapshotChunkRef, SnapshotSta
 from raylite.actors.cold.names import SNAPSHOT_CHUNK_DIGEST_BYTES, SnapshotChunkName
 from raylite.actors.cold.store import Store, fetch_range
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
-from raylite.policies.limits import COLD_CHUNK_BYTES, COLD_OBJECT_BYTES, COLD_SNAPSHOT_TIMEOUT_SECONDS
+from raylite.policies.limits import (
+    COLD_SNAPSHOT_CHUNK_BYTES,
+    COLD_SNAPSHOT_TIMEOUT_SECONDS,
+    MAX_COLD_OBJECT_BYTES,
+)
 
-_HEADER: Final = struct.Struct(f">4sBxxxI{CHECKSUM_BYTES}s")
-_MAGIC: Final = b"RLCC"
-_VERSION: Final = 1
-SNAPSHOT_CHUNK_PAGES: Final = COLD_CHUNK_BYTES // PAGE_SIZE
+_CHUNK_HEADER_STRUCT: Final = struct.Struct(f">4sBxxxI{CHECKSUM_BYTES}s")
+_CHUNK_MAGIC: Final = b"RLCC"
+_CHUNK_FORMAT_VERSION: Final = 1
+PAGES_PER_SNAPSHOT_CHUNK: Final = COLD_SNAPSHOT_CHUNK_BYTES // PAGE_SIZE
 
 
 class PageSource(Protocol):
@@ -38,26 +42,26 @@ class PageSource(Protocol):
     """
 
     @property
-    def state(self) -> SnapshotState:
+    def snapshot_state(self) -> SnapshotState:
         """The metadata of the database that these pages belong to, such as its id, log position and size."""
         ...
 
-    def read(self, first: int, count: int) -> bytes:
+    def try_read_on_calling_thread(self, first: int, count: int) -> bytes:
         """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
         ...
 
 
-class EmptyDatabasePages(msgspec.Struct, frozen=True):
+class EmptyDatabasePageSource(msgspec.Struct, frozen=True):
     """A `PageSource` for the empty database from which every log starts."""
 
     database_id: str
 
     @property
-    def state(self) -> SnapshotState:
+    def snapshot_state(self) -> SnapshotState:
         """The metadata of the database that these pages belong to, such as its id, log position and size."""
-        return SnapshotState(self.database_id, origin(self.database_id), 0, 1)
+        return SnapshotState(self.database_id, initial_bookmark(self.database_id), 0, 1)
 
-    def read(self, first: int, count: int) -> bytes:
+    def try_read_on_calling_thread(self, first: int, count: int) -> bytes:
         """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
         return EMPTY_DATABASE[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
@@ -86,18 +90,18 @@ def write_snapshot(
     already has a snapshot, that one is returned. Raises the store's errors, and `Unreachable` after
     `COLD_SNAPSHOT_TIMEOUT_SECONDS`. Retention later deletes the snapshot chunks of a failed upload.
     """
-    state = source.state
+    state = source.snapshot_state
     old = basis.chunks if basis else ()
     by_digest = {one.digest: one for one in old if str(one.name) not in corrupt}
     deadline = upload.clock() + COLD_SNAPSHOT_TIMEOUT_SECONDS
     chunks: list[SnapshotChunkRef] = []
-    for first in range(1, state.database_pages + 1, SNAPSHOT_CHUNK_PAGES):
+    for first in range(1, state.page_count + 1, PAGES_PER_SNAPSHOT_CHUNK):
         if upload.clock() > deadline:
             raise Unreachable(
                 f"cold storage {store.address}",
                 f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
             )
-        pages = _read_pages(source, first, min(SNAPSHOT_CHUNK_PAGES, state.database_pages + 1 - first))
+        pages = _read_pages(source, first, min(PAGES_PER_SNAPSHOT_CHUNK, state.page_count + 1 - first))
         digest = blake2b(pages, digest_size=SNAPSHOT_CHUNK_DIGEST_BYTES).digest()
         if digest not in by_digest:
             by_digest[digest] = _write_snapshot_chunk(
@@ -115,19 +119,22 @@ def write_snapshot(
 def read_snapshot_chunk(store: Store, ref: SnapshotChunkRef) -> bytes:
     """Return the verified pages of a snapshot chunk. Raise `Corrupt` if it is missing or corrupt."""
     where = str(ref.name)
-    if not _HEADER.size < ref.size <= COLD_OBJECT_BYTES or ref.pages * PAGE_SIZE > COLD_OBJECT_BYTES:
+    if (
+        not _CHUNK_HEADER_STRUCT.size < ref.size_bytes <= MAX_COLD_OBJECT_BYTES
+        or ref.page_count * PAGE_SIZE > MAX_COLD_OBJECT_BYTES
+    ):
         raise Corrupt(
             "cold storage",
             where,
-            f"the snapshot records an invalid size for this chunk ({ref.size} bytes, {ref.pages} pages)",
+            f"the snapshot records an invalid size for this chunk ({ref.size_bytes} bytes, {ref.page_count} pages)",
         )
-    data = fetch_range(store, where, 0, ref.size)
-    magic, version, raw, stored_checksum = _HEADER.unpack_from(data)
-    frame = data[_HEADER.size :]
+    data = fetch_range(store, where, 0, ref.size_bytes)
+    magic, version, raw, stored_checksum = _CHUNK_HEADER_STRUCT.unpack_from(data)
+    frame = data[_CHUNK_HEADER_STRUCT.size :]
     if (
-        magic != _MAGIC
-        or version != _VERSION
-        or raw != ref.pages * PAGE_SIZE
+        magic != _CHUNK_MAGIC
+        or version != _CHUNK_FORMAT_VERSION
+        or raw != ref.page_count * PAGE_SIZE
         or stored_checksum != checksum(frame)
     ):
         raise Corrupt(
@@ -140,7 +147,7 @@ def read_snapshot_chunk(store: Store, ref: SnapshotChunkRef) -> bytes:
 
 
 def _read_pages(source: PageSource, first: int, count: int) -> bytes:
-    pages = source.read(first, count)
+    pages = source.try_read_on_calling_thread(first, count)
     if len(pages) != count * PAGE_SIZE:
         raise Corrupt(
             "the database file that was read for a snapshot",
@@ -152,14 +159,14 @@ def _read_pages(source: PageSource, first: int, count: int) -> bytes:
 
 def _write_snapshot_chunk(store: Store, name: SnapshotChunkName, pages: bytes) -> SnapshotChunkRef:
     frame = compress(pages)
-    data = _HEADER.pack(_MAGIC, _VERSION, len(pages), checksum(frame)) + frame
+    data = _CHUNK_HEADER_STRUCT.pack(_CHUNK_MAGIC, _CHUNK_FORMAT_VERSION, len(pages), checksum(frame)) + frame
     ref = SnapshotChunkRef(name.database_id, name.upload_id, name.digest, len(pages) // PAGE_SIZE, len(data))
     store.put(str(name), data)
     read_snapshot_chunk(store, ref)
     return ref
 
 
-class FilePages:
+class FilePageSource:
     """A `PageSource` for a database file that nothing writes, such as a restored one.
 
     Use it as a context manager.
@@ -167,32 +174,32 @@ class FilePages:
 
     def __init__(self, path: Path, state: SnapshotState) -> None:
         """Open the file. Raise OSError if it is missing, and `Corrupt` if its size does not match `state`."""
-        self._state = state
-        self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        size = os.fstat(self._descriptor).st_size
-        if size != state.database_pages * PAGE_SIZE:
-            os.close(self._descriptor)
+        self._snapshot_state = state
+        self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        size = os.fstat(self._fd).st_size
+        if size != state.page_count * PAGE_SIZE:
+            os.close(self._fd)
             raise Corrupt(
                 "a database file",
                 str(path),
-                f"the file has {size:,} bytes, which is not the expected {state.database_pages:,} pages",
+                f"the file has {size:,} bytes, which is not the expected {state.page_count:,} pages",
             )
 
     @property
-    def state(self) -> SnapshotState:
+    def snapshot_state(self) -> SnapshotState:
         """The metadata of the database that these pages belong to, such as its id, log position and size."""
-        return self._state
+        return self._snapshot_state
 
-    def read(self, first: int, count: int) -> bytes:
+    def try_read_on_calling_thread(self, first: int, count: int) -> bytes:
         """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
-        return os.pread(self._descriptor, count * PAGE_SIZE, (first - 1) * PAGE_SIZE)
+        return os.pread(self._fd, count * PAGE_SIZE, (first - 1) * PAGE_SIZE)
 
     def close(self) -> None:
         """Close the file.
 
         SQLite must not have it open in this process, because closing would drop SQLite's locks.
         """
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor, self._fd = self._fd, -1
         if descriptor >= 0:
             os.close(descriptor)
 

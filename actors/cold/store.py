@@ -11,18 +11,18 @@ from typing import Protocol
 import msgspec
 
 from raylite.policies.errors import Corrupt
-from raylite.policies.limits import COLD_OBJECT_BYTES
+from raylite.policies.limits import MAX_COLD_OBJECT_BYTES
 
 
 class ObjectInfo(msgspec.Struct, frozen=True, order=True, gc=False):
     """One object in a listing.
 
-    `size` is in bytes, and `modified` in seconds since 1970 by the store's clock.
+    `size` is in bytes, and `modified_at` in seconds since 1970 by the store's clock.
     """
 
     name: str
     size: int
-    modified: float
+    modified_at: float
 
 
 class Store(Protocol):
@@ -64,7 +64,7 @@ class Store(Protocol):
         ...
 
     def now(self) -> float:
-        """Return the time on the store's clock, which also sets `ObjectInfo.modified`."""
+        """Return the time on the store's clock, which also sets `ObjectInfo.modified_at`."""
         ...
 
 
@@ -83,10 +83,12 @@ def fetch_range(store: Store, name: str, first: int, size: int) -> bytes:
 
 
 def fetch_object(store: Store, name: str) -> bytes:
-    """Read a whole object. Raise `Corrupt` if it is missing or larger than `COLD_OBJECT_BYTES`."""
-    data = store.read(name, 0, COLD_OBJECT_BYTES + 1)
+    """Read a whole object. Raise `Corrupt` if it is missing or larger than `MAX_COLD_OBJECT_BYTES`."""
+    data = store.read(name, 0, MAX_COLD_OBJECT_BYTES + 1)
     if data is None:
         raise Corrupt("cold storage", name, "object is missing")
-    if len(data) > COLD_OBJECT_BYTES:
-        raise Corrupt("cold storage", name, f"object is larger than the maximum of {COLD_OBJECT_BYTES} bytes")
+    if len(data) > MAX_COLD_OBJECT_BYTES:
+        raise Corrupt(
+            "cold storage", name, f"object is larger than the maximum of {MAX_COLD_OBJECT_BYTES} bytes"
+        )
     return data

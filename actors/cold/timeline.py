@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from raylite.actors.cold.archive import Archive, ArchiveState, RestorePoint
-from raylite.actors.cold.chain import ChainFinder, SegmentChain
+from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder
 from raylite.actors.cold.names import SnapshotName
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, ParameterError
@@ -32,15 +32,15 @@ def entry_at_time(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
     existed by then. Raises `Corrupt` if the archive is empty, or has a gap before that time.
     """
     archive_state = _require_archive_state(archive)
-    newest = archive_state.newest
+    newest = archive_state.newest_restore_point
     is_now = (
         time_us >= now_us - FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
     )  # the caller meant the present, a moment ago
     if time_us >= newest.time_us or (newest.time_us > now_us and is_now):
         archive_state.check_no_gap()
         return newest
-    found = _search_by_time(archive, time_us)
-    if newest.time_us > now_us and found == _search_by_time(archive, now_us):
+    found = _find_restore_point_by_time(archive, time_us)
+    if newest.time_us > now_us and found == _find_restore_point_by_time(archive, now_us):
         raise ParameterError(
             f"the state at {_format_time(time_us)} cannot be determined, because a wrong clock gave the log "
             f"entries after {found.bookmark} timestamps in the future",
@@ -49,15 +49,15 @@ def entry_at_time(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
     return found
 
 
-def _search_by_time(archive: Archive, time_us: int) -> RestorePoint:
+def _find_restore_point_by_time(archive: Archive, time_us: int) -> RestorePoint:
     archive_state = _require_archive_state(archive)
-    for name, _ in reversed(archive.snapshots()):
+    for name, _ in reversed(archive.list_snapshots()):
         chain = (
-            _find_chain_from_snapshot(archive, name, archive_state.newest.bookmark)
+            _find_chain_from_snapshot(archive, name, archive_state.newest_restore_point.bookmark)
             if name.time_us <= time_us
             else None
         )
-        if chain and (found := _search_chain(archive, name, chain, time_us)):
+        if chain and (found := _find_restore_point_in_chain(archive, name, chain, time_us)):
             return found
     oldest = restorable_range(archive).oldest
     raise ParameterError(
@@ -70,12 +70,14 @@ def _search_by_time(archive: Archive, time_us: int) -> RestorePoint:
 def restorable_range(archive: Archive) -> RestorableRange:
     """Return the range of entries that the archive can restore. Raise `Corrupt` if the archive is empty."""
     archive_state = _require_archive_state(archive)
-    for name, _ in archive.snapshots():
-        chain = _find_chain_from_snapshot(archive, name, archive_state.newest.bookmark)
+    for name, _ in archive.list_snapshots():
+        chain = _find_chain_from_snapshot(archive, name, archive_state.newest_restore_point.bookmark)
         if chain is not None:
-            return RestorableRange(_oldest_entry(archive, name, chain), archive_state.newest)
-    state = archive_state.manifest.state
-    return RestorableRange(RestorePoint(state.bookmark, state.time_us), archive_state.newest)
+            return RestorableRange(
+                _oldest_restore_point(archive, name, chain), archive_state.newest_restore_point
+            )
+    state = archive_state.manifest.snapshot_state
+    return RestorableRange(RestorePoint(state.bookmark, state.time_us), archive_state.newest_restore_point)
 
 
 def _require_archive_state(archive: Archive) -> ArchiveState:
@@ -89,10 +91,10 @@ def _require_archive_state(archive: Archive) -> ArchiveState:
 
 def _find_chain_from_snapshot(archive: Archive, name: SnapshotName, end: Bookmark) -> SegmentChain | None:
     listed = [one for one, _ in archive.list_segments(name.bookmark)]
-    return ChainFinder(listed, archive.reader.read_index).find_chain_to(name.bookmark, end)
+    return SegmentChainFinder(listed, archive.segment_reader.read_index).find_chain_to(name.bookmark, end)
 
 
-def _search_chain(
+def _find_restore_point_in_chain(
     archive: Archive, name: SnapshotName, chain: SegmentChain, time_us: int
 ) -> RestorePoint | None:
     """Return the newest entry at or before `time_us`, from a snapshot and the chain that follows it.
@@ -101,19 +103,23 @@ def _search_chain(
     decrease where a clock was set back, but never within a segment, and a segment's last timestamp reveals
     the decrease. See `chunks_before_clock_regression`.
     """
-    ended = [n for n, segment_range in enumerate(chain.ranges, 1) if segment_range.segment.last_us <= time_us]
-    found = archive.last_complete_chunk(chain.ranges[: ended[-1] + 1 if ended else 1], time_us)
+    ended = [
+        n
+        for n, segment_range in enumerate(chain.ranges, 1)
+        if segment_range.segment.last_timestamp_us <= time_us
+    ]
+    found = archive.find_last_entry_end(chain.ranges[: ended[-1] + 1 if ended else 1], time_us)
     if found:
         return RestorePoint(found.position, found.time_us)
     return RestorePoint(name.bookmark, name.time_us) if name.bookmark.sequence else None
 
 
-def _oldest_entry(archive: Archive, name: SnapshotName, chain: SegmentChain) -> RestorePoint:
+def _oldest_restore_point(archive: Archive, name: SnapshotName, chain: SegmentChain) -> RestorePoint:
     """Return the snapshot's entry, or the database's first entry if the snapshot is of the empty database."""
     if not name.bookmark.sequence:
         for segment_range in chain.ranges:
-            for indexed in archive.reader.read_index(segment_range.segment).log_chunks:
-                if indexed.last:
+            for indexed in archive.segment_reader.read_index(segment_range.segment).log_chunks:
+                if indexed.is_last_in_entry:
                     return RestorePoint(indexed.position, indexed.time_us)
     return RestorePoint(name.bookmark, name.time_us)
 

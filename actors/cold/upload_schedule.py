@@ -29,27 +29,27 @@ class UploadState(msgspec.Struct, frozen=True):
     """The status of a database's uploads.
 
     Attributes:
-        archived: The bookmark of the newest archived entry, or "" if it is not yet known.
-        waiting_bytes: The size of the committed entries that are not yet uploaded.
-        waiting_seconds: How long the oldest of those entries has waited.
-        problem: Why the last attempt failed, or "".
+        archived_position: The bookmark of the newest archived entry, or "" if it is not yet known.
+        pending_upload_bytes: The size of the committed entries that are not yet uploaded.
+        oldest_pending_seconds: How long the oldest of those entries has waited.
+        failure_reason: Why the last attempt failed, or "".
     """
 
-    archived: str
-    waiting_bytes: int
-    waiting_seconds: float
-    problem: str
+    archived_bookmark: str
+    pending_upload_bytes: int
+    oldest_pending_seconds: float
+    failure_reason: str
 
 
-class InspectArchive(msgspec.Struct, frozen=True):
+class InspectArchiveAction(msgspec.Struct, frozen=True):
     """Tells the uploader to find out where the archived log ends."""
 
 
-class UploadSegment(msgspec.Struct, frozen=True):
-    """Tells the uploader to upload the log chunks that follow `after`, up to about `limit` bytes."""
+class UploadSegmentAction(msgspec.Struct, frozen=True):
+    """Tells the uploader to upload the log chunks that follow `after_position`, up to about `max_bytes` bytes."""
 
-    after: Bookmark
-    limit: int
+    after_position: Bookmark
+    max_bytes: int
 
 
 class UploadSchedule:
@@ -60,140 +60,143 @@ class UploadSchedule:
     """
 
     def __init__(self, waiting_limit: int = COLD_WAITING_BYTES) -> None:
-        self.archived: Bookmark | None = None
-        self.waiting_bytes = 0
+        self.archived_position: Bookmark | None = None
+        self.pending_upload_bytes = 0
         self._archived_log_end: Bookmark | None = None
-        self._max_waiting_bytes = waiting_limit
-        self._waiting_since: float | None = None
-        self._is_attempting = False
-        self._bytes_since_attempt = 0
+        self._max_pending_upload_bytes = waiting_limit
+        self._upload_pending_since: float | None = None
+        self._is_attempt_running = False
+        self._bytes_committed_since_attempt = 0
         self._first_commit_since_attempt_at: float | None = None
-        self._urgent_position: Bookmark | None = None
+        self._expedited_position: Bookmark | None = None
         self._failure_count = 0
         self._retry_at = 0.0
-        self._problem = ""
-        self._deferred_until = 0.0
+        self._failure_reason = ""
+        self._inspection_deferred_until = 0.0
 
-    def committed(self, size: int, now: float) -> None:
+    def on_bytes_committed(self, size: int, now: float) -> None:
         """Record that another `size` bytes of log chunks are committed."""
-        self.waiting_bytes += size
-        self._bytes_since_attempt += size
+        self.pending_upload_bytes += size
+        self._bytes_committed_since_attempt += size
         self._first_commit_since_attempt_at = (
             now if self._first_commit_since_attempt_at is None else self._first_commit_since_attempt_at
         )
-        self._waiting_since = now if self._waiting_since is None else self._waiting_since
+        self._upload_pending_since = now if self._upload_pending_since is None else self._upload_pending_since
 
-    def expedite(self, position: Bookmark) -> None:
-        """Schedule an immediate upload of the log up to the committed entry `position`, as before a fork or shutdown.
-        """
-        if not self.covers(position):
-            self._urgent_position = position
+    def expedite_upload(self, position: Bookmark) -> None:
+        """Upload the log up to the committed entry `position` without delay, as before a fork or shutdown."""
+        if not self.is_archived(position):
+            self._expedited_position = position
 
-    def defer_inspection(self, until: float) -> None:
+    def defer_archive_inspection(self, until: float) -> None:
         """Do not inspect the archive before `until`, unless an upload becomes urgent."""
-        self._deferred_until = until
+        self._inspection_deferred_until = until
 
     def next_attempt_at(self) -> float | None:
         """Return the time at which the next upload or inspection is due, or None if nothing is scheduled."""
-        if self._is_attempting:
+        if self._is_attempt_running:
             return None
-        if self._urgent_position or self.waiting_bytes >= COLD_SEGMENT_BYTES:
+        if self._expedited_position or self.pending_upload_bytes >= COLD_SEGMENT_BYTES:
             return self._retry_at
-        if self.archived is None:
-            return max(self._retry_at, self._deferred_until)
-        if self._waiting_since is None:
+        if self.archived_position is None:
+            return max(self._retry_at, self._inspection_deferred_until)
+        if self._upload_pending_since is None:
             return None
-        return max(self._retry_at, self._waiting_since + COLD_SEGMENT_SECONDS)
+        return max(self._retry_at, self._upload_pending_since + COLD_SEGMENT_SECONDS)
 
-    def begin(self, now: float) -> InspectArchive | UploadSegment | None:
+    def begin_attempt(self, now: float) -> InspectArchiveAction | UploadSegmentAction | None:
         """Start the upload or inspection that is due and return it as an action, or return None if nothing is due.
 
-        Report its result with `on_inspected`, `uploaded` or `failed`.
+        Report its result with `on_archive_inspected`, `on_segment_uploaded` or `on_attempt_failed`.
         """
         due = self.next_attempt_at()
         if due is None or due > now:
             return None
-        self._is_attempting = True
-        self._bytes_since_attempt, self._first_commit_since_attempt_at = 0, None
+        self._is_attempt_running = True
+        self._bytes_committed_since_attempt, self._first_commit_since_attempt_at = 0, None
         if self._archived_log_end is None:
-            return InspectArchive()
+            return InspectArchiveAction()
         # after a failure, a smaller segment may upload in time
-        return UploadSegment(self._archived_log_end, COLD_SEGMENT_BYTES >> min(self._failure_count, 2))
+        return UploadSegmentAction(self._archived_log_end, COLD_SEGMENT_BYTES >> min(self._failure_count, 2))
 
-    def on_inspected(self, archived: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
+    def on_archive_inspected(self, archived: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
         """Record that the log is archived up to the complete entry `archived`, and up to `end` within the next entry.
 
         `waiting_bytes` is the size of the committed log after that, or 0 if it is unknown. While bytes are
         waiting, the count of failures is kept, because a store that can be listed may still reject every
         upload.
         """
-        self._is_attempting, self._retry_at = False, 0.0
-        self.archived, self._archived_log_end = archived, end
-        self.waiting_bytes = max(self.waiting_bytes, waiting_bytes)
-        if not self.waiting_bytes:
+        self._is_attempt_running, self._retry_at = False, 0.0
+        self.archived_position, self._archived_log_end = archived, end
+        self.pending_upload_bytes = max(self.pending_upload_bytes, waiting_bytes)
+        if not self.pending_upload_bytes:
             self._record_success()
-        elif self._waiting_since is None:
-            self._waiting_since = now
+        elif self._upload_pending_since is None:
+            self._upload_pending_since = now
 
-    def uploaded(self, end: Bookmark, complete: Bookmark | None, size: int, *, drained: bool) -> None:
+    def on_segment_uploaded(
+        self, end: Bookmark, complete: Bookmark | None, size: int, *, drained: bool
+    ) -> None:
         """Record that `size` more bytes are archived, up to the position `end`.
 
         `complete` is the last complete entry among them. `drained` says that the upload included everything
         that was committed when the attempt began.
         """
         self._record_success()
-        self._archived_log_end, self.archived = end, complete or self.archived
+        self._archived_log_end, self.archived_position = end, complete or self.archived_position
         if drained:
-            self.waiting_bytes, self._waiting_since = (
-                self._bytes_since_attempt,
+            self.pending_upload_bytes, self._upload_pending_since = (
+                self._bytes_committed_since_attempt,
                 self._first_commit_since_attempt_at,
             )
         else:
-            self.waiting_bytes = max(0, self.waiting_bytes - size)
-        if self._urgent_position and (self.covers(self._urgent_position) or not size):
-            self._urgent_position = None
+            self.pending_upload_bytes = max(0, self.pending_upload_bytes - size)
+        if self._expedited_position and (self.is_archived(self._expedited_position) or not size):
+            self._expedited_position = None
 
-    def failed(self, reason: str, now: float, jitter: float) -> None:
+    def on_attempt_failed(self, reason: str, now: float, jitter: float) -> None:
         """Record a failed upload or inspection, and back off. `jitter` is a random number from 0 to 1."""
-        self._is_attempting = False
-        self._retry_at = now + _UPLOAD_BACKOFF.delay(self._failure_count, jitter)
+        self._is_attempt_running = False
+        self._retry_at = now + _UPLOAD_BACKOFF.delay_seconds(self._failure_count, jitter)
         self._failure_count += 1
-        self._problem = reason
+        self._failure_reason = reason
         # A failed attempt may have uploaded something, so the next attempt inspects the archive first.
         self._archived_log_end = None
 
-    def restart(self) -> None:
+    def force_inspection(self) -> None:
         """Make the next attempt an inspection of the archive, and cancel the retry backoff."""
         self._archived_log_end, self._retry_at = None, 0.0
 
     @property
-    def refusal(self) -> Overloaded | None:
+    def backpressure_error(self) -> Overloaded | None:
         """The error with which to reject writes because too many bytes await upload, or None."""
-        if self.waiting_bytes <= self._max_waiting_bytes:
+        if self.pending_upload_bytes <= self._max_pending_upload_bytes:
             return None
-        reason = self._problem or "uploads are slower than the writes"
+        reason = self._failure_reason or "uploads are slower than the writes"
         return Overloaded(
-            f"writes are paused because more than {self._max_waiting_bytes:,} bytes are waiting for upload to "
+            f"writes are paused because more than {self._max_pending_upload_bytes:,} bytes are waiting for upload to "
             f"cold storage ({reason})",
-            self._max_waiting_bytes,
+            self._max_pending_upload_bytes,
             "Try again when uploads have caught up. See `raylite status`.",
         )
 
     def state(self, now: float) -> UploadState:
         """Return the status of the uploads."""
-        waited = 0.0 if self._waiting_since is None else now - self._waiting_since
-        return UploadState(str(self.archived or ""), self.waiting_bytes, waited, self._problem)
+        waited = 0.0 if self._upload_pending_since is None else now - self._upload_pending_since
+        return UploadState(
+            str(self.archived_position or ""), self.pending_upload_bytes, waited, self._failure_reason
+        )
 
-    def covers(self, position: Bookmark) -> bool:
+    def is_archived(self, position: Bookmark) -> bool:
         """Return whether the log is archived up to the committed entry `position`."""
-        archived = self.archived
+        archived = self.archived_position
         return archived is not None and (archived.epoch, archived.sequence) >= (
             position.epoch,
             position.sequence,
         )
 
     def _record_success(self) -> None:
-        self._is_attempting = False
+        self._is_attempt_running = False
         self._failure_count = 0
         self._retry_at = 0.0
-        self._problem = ""
+        self._failure_reason = ""

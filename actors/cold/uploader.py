@@ -11,19 +11,24 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.cold.access import describe_problem
+from raylite.actors.cold.access import describe_error_for_status
 from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.segment import SegmentIndex
 from raylite.actors.cold.snapshot import SnapshotUpload
-from raylite.actors.cold.upload_schedule import InspectArchive, UploadSchedule, UploadSegment, UploadState
+from raylite.actors.cold.upload_schedule import (
+    InspectArchiveAction,
+    UploadSchedule,
+    UploadSegmentAction,
+    UploadState,
+)
 from raylite.actors.core.chunk import decode_header, parse_chunks_metadata
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error, Unreachable
-from raylite.policies.limits import COLD_LOG_GAP_ATTEMPTS
+from raylite.policies.limits import MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP
 
 T = TypeVar("T")
-_FAILURE_PREFIX = "uploads to cold storage are failing: "
-_INSPECTION_VALID_SECONDS = 1.0
+_FAILURE_MESSAGE_PREFIX = "uploads to cold storage are failing: "
+_ARCHIVE_INSPECTION_TTL_SECONDS = 1.0
 """How long an inspection of the archive stays valid. An upload within this time does not list the archive."""
 
 
@@ -37,15 +42,15 @@ class CommittedLogSource(Protocol):
         """
         ...
 
-    def waiting_bytes(self, after: Bookmark) -> int:
+    def estimate_bytes_after(self, after: Bookmark) -> int:
         """Estimate the size of the committed log that follows `after`. Return 0 if it is unknown."""
         ...
 
-    def newest(self) -> Bookmark:
+    def newest_position(self) -> Bookmark:
         """Return the position of the newest committed entry."""
         ...
 
-    async def has(self, position: Bookmark) -> bool:
+    async def contains_position(self, position: Bookmark) -> bool:
         """Return whether the entry at `position` belongs to this log's history, as far as that can still be checked."""
         ...
 
@@ -57,7 +62,7 @@ class UploadEnvironment(Protocol):
         """Return the time in seconds on a monotonic clock."""
         ...
 
-    def jitter(self) -> float:
+    def random_fraction(self) -> float:
         """Return a random number from 0 to 1."""
         ...
 
@@ -73,7 +78,7 @@ class UploadEnvironment(Protocol):
 class ArchiveWatcher(Protocol):
     """Receives an uploader's notifications about the archive, to decide when snapshots or retention are due."""
 
-    def inspected(self, archive_state: ArchiveState | None) -> None:
+    def on_archive_inspected(self, archive_state: ArchiveState | None) -> None:
         """Receive the result of a full inspection of the archive."""
         ...
 
@@ -86,9 +91,10 @@ class Uploader:
     """Runs one database's uploads on an event loop, and calls `on_archived` with each newly archived entry, in order.
 
     Attributes:
-        gap: Set once the source has lacked the continuation of the archived log several times in a row. One
+        log_gap_event: Set once the source has lacked the continuation of the archived log several times in a row. One
             failure is not enough, because the followers that have it may be briefly unreachable.
-        foreign: The archive's newest entry, if it is not in the source's history. See `may_change_archive`.
+        conflicting_archived_position: The archive's newest entry, if it is not in the source's history. See
+            `may_change_archive`.
     """
 
     def __init__(
@@ -98,61 +104,65 @@ class Uploader:
         environment: UploadEnvironment,
         on_archived: Callable[[Bookmark], None],
     ) -> None:
-        self.schedule, self.gap = UploadSchedule(), asyncio.Event()
+        self.schedule, self.log_gap_event = UploadSchedule(), asyncio.Event()
         self._archive, self._committed_log, self._environment, self._on_archived = (
             archive,
             source,
             environment,
             on_archived,
         )
-        self.foreign: Bookmark | None = None
-        self.watcher: ArchiveWatcher | None = None
-        self._inspected_at = -math.inf
+        self.conflicting_archived_position: Bookmark | None = None
+        self.archive_watcher: ArchiveWatcher | None = None
+        self._archive_inspected_at = -math.inf
         self._wake_event = asyncio.Event()
         self._attempt_ended_event = asyncio.Event()
-        self._last_us = self._missing_log_attempts = 0
+        self._last_archived_timestamp_us = self._consecutive_log_read_failures = 0
 
-    def committed(self, size: int) -> None:
+    def on_bytes_committed(self, size: int) -> None:
         """Record that another `size` bytes of log chunks are committed.
 
         This is cheap enough for every commit.
         """
         before = self.schedule.next_attempt_at()
-        self.schedule.committed(size, self._environment.now())
+        self.schedule.on_bytes_committed(size, self._environment.now())
         if self.schedule.next_attempt_at() != before:
             self._wake_event.set()
 
     def state(self) -> UploadState:
         """Return the status of the uploads, including any conflict with the archive's history."""
         state = self.schedule.state(self._environment.now())
-        if self.foreign is None:
+        if self.conflicting_archived_position is None:
             return state
         problem = (
-            f"cold storage holds log entry {self.foreign}, which is not in this database's history. "
+            f"cold storage holds log entry {self.conflicting_archived_position}, "
+            "which is not in this database's history. "
             "Either a clone of this system uses the same cold storage, or disks were restored from a "
             "snapshot and lost data. Uploads and the deletion of expired history are stopped. If this "
             "system is a clone, give it its own cold storage. If it is the original, stop any clone "
             "and run `raylite resolve NAME --take-cold-storage`"
         )
-        return msgspec.structs.replace(state, problem=problem)
+        return msgspec.structs.replace(state, failure_reason=problem)
 
     async def may_change_archive(self, archive_state: ArchiveState | None) -> bool:
-        """Return whether the archive's newest entry is in this primary's log, and record it in `foreign` if not.
+        """Return whether the archive's newest entry is in this primary's log, and record it in
+        `conflicting_archived_position` if not.
 
         Call this before adding to the archive or deleting from it.
         """
-        ends = [archive_state.newest.bookmark] if archive_state else []
-        if archive_state is None or archive_state.gap:
+        ends = [archive_state.newest_restore_point.bookmark] if archive_state else []
+        if archive_state is None or archive_state.first_segment_after_gap:
             segments = await self._environment.run_in_thread(self._archive.list_segments)
-            ends += [name.last for name, _ in segments if name.ends_entry]
+            ends += [name.last_position for name, _ in segments if name.ends_with_complete_entry]
         newest = max(ends, default=None)
-        self.foreign = None if newest is None or await self._committed_log.has(newest) else newest
-        return self.foreign is None
+        self.conflicting_archived_position = (
+            None if newest is None or await self._committed_log.contains_position(newest) else newest
+        )
+        return self.conflicting_archived_position is None
 
     def resume(self) -> None:
         """Resume uploads at once, after a snapshot of this database has become the archive's newest state."""
-        self.foreign = None
-        self.schedule.restart()
+        self.conflicting_archived_position = None
+        self.schedule.force_inspection()
         self._wake_event.set()
 
     async def run(self) -> None:
@@ -162,7 +172,7 @@ class Uploader:
         """
         while True:
             self._wake_event.clear()
-            await self.step()
+            await self.run_due_attempt()
             at = self.schedule.next_attempt_at()
             seconds = None if at is None else max(0.0, at - self._environment.now())
             await _wait_for_event(self._wake_event, seconds)
@@ -174,135 +184,154 @@ class Uploader:
         history.
         """
         end = self._environment.now() + seconds
-        while not self.schedule.covers(position):
+        while not self.schedule.is_archived(position):
             left = end - self._environment.now()
-            if left <= 0 or self.foreign is not None:
+            if left <= 0 or self.conflicting_archived_position is not None:
                 what = f"cold storage {self._archive.store.address}"
-                cause = self.state().problem.removeprefix(_FAILURE_PREFIX).removeprefix(f"{what}: ")
+                cause = (
+                    self.state()
+                    .failure_reason.removeprefix(_FAILURE_MESSAGE_PREFIX)
+                    .removeprefix(f"{what}: ")
+                )
                 problem = "the latest writes have not been uploaded yet" + (f" ({cause})" if cause else "")
-                advice = "" if self.foreign is None else "A retry fails until the conflict is resolved."
+                advice = (
+                    ""
+                    if self.conflicting_archived_position is None
+                    else "A retry fails until the conflict is resolved."
+                )
                 raise Unreachable(what, problem, advice)
-            self.schedule.expedite(position)
+            self.schedule.expedite_upload(position)
             self._wake_event.set()
             self._attempt_ended_event.clear()
             await _wait_for_event(self._attempt_ended_event, left)
 
-    async def step(self) -> None:
+    async def run_due_attempt(self) -> None:
         """Inspect the archive or upload one segment, if an attempt is due."""
-        action = self.schedule.begin(self._environment.now())
+        action = self.schedule.begin_attempt(self._environment.now())
         if action is None:
             return
         problem = "an upload to cold storage was interrupted"
         try:
-            problem = await self._attempt(action)
+            problem = await self._inspect_or_upload(action)
         finally:
             if problem:
-                self.schedule.failed(problem, self._environment.now(), self._environment.jitter())
-            self._archive.reader.clear_cache()  # an idle database must not keep segments in memory
+                self.schedule.on_attempt_failed(
+                    problem, self._environment.now(), self._environment.random_fraction()
+                )
+            self._archive.segment_reader.clear_cache()  # an idle database must not keep segments in memory
             self._attempt_ended_event.set()
 
-    async def _attempt(self, action: InspectArchive | UploadSegment) -> str:
+    async def _inspect_or_upload(self, action: InspectArchiveAction | UploadSegmentAction) -> str:
         """Inspect the archive or upload a segment. Return a description of the failure, or "" on success."""
-        is_fresh = self._environment.now() - self._inspected_at < _INSPECTION_VALID_SECONDS
-        self._inspected_at = -math.inf
+        is_fresh = self._environment.now() - self._archive_inspected_at < _ARCHIVE_INSPECTION_TTL_SECONDS
+        self._archive_inspected_at = -math.inf
         try:
-            if isinstance(action, UploadSegment) and not self._committed_log.waiting_bytes(action.after):
+            if isinstance(action, UploadSegmentAction) and not self._committed_log.estimate_bytes_after(
+                action.after_position
+            ):
                 # a flush uploaded these bytes before they were counted
-                self.schedule.uploaded(action.after, None, 0, drained=True)
+                self.schedule.on_segment_uploaded(action.after_position, None, 0, drained=True)
                 return ""
-            if isinstance(action, InspectArchive) or (
+            if isinstance(action, InspectArchiveAction) or (
                 not is_fresh
-                and await self._environment.run_in_thread(partial(self._has_other_uploader, action.after))
+                and await self._environment.run_in_thread(
+                    partial(self._has_other_uploader, action.after_position)
+                )
             ):
                 archive_state = await self._environment.run_in_thread(self._archive.inspect)
                 if not await self.may_change_archive(archive_state):
-                    return self.state().problem
-                if isinstance(action, InspectArchive):
-                    await self._record_inspection(archive_state)
+                    return self.state().failure_reason
+                if isinstance(action, InspectArchiveAction):
+                    await self._record_archive_inspection(archive_state)
                     return ""
             await self._upload_segment(action)
-            if self.watcher is not None and not is_fresh:
-                self.watcher.on_segment_added()
+            if self.archive_watcher is not None and not is_fresh:
+                self.archive_watcher.on_segment_added()
         except Error as error:
-            return f"{_FAILURE_PREFIX}{describe_problem(error) if self.schedule.archived is None else error.summary}"
+            is_unarchived = self.schedule.archived_position is None
+            return f"{_FAILURE_MESSAGE_PREFIX}{describe_error_for_status(error) if is_unarchived else error.summary}"
         return ""
 
     def _has_other_uploader(self, end: Bookmark) -> bool:
-        """Return whether another uploader has added a segment that ends at or after `end`, where our last upload ended.
-        """
-        end_key = (end.epoch, end.sequence, True)
+        """Return whether another uploader added a segment that reaches `end`, where our last upload ended."""
+        end_sort_key = (end.epoch, end.sequence, True)
         return any(
-            name.end_key >= end_key and name.last != end for name, _ in self._archive.list_segments(end)
+            name.end_sort_key >= end_sort_key and name.last_position != end
+            for name, _ in self._archive.list_segments(end)
         )
 
-    async def _record_inspection(self, found: ArchiveState | None) -> None:
-        archived, end = await self._environment.run_in_thread(partial(self._find_log_end, found))
-        self.schedule.on_inspected(
-            archived, end, self._committed_log.waiting_bytes(archived), self._environment.now()
+    async def _record_archive_inspection(self, found: ArchiveState | None) -> None:
+        archived, end = await self._environment.run_in_thread(partial(self._find_archived_log_end, found))
+        self.schedule.on_archive_inspected(
+            archived, end, self._committed_log.estimate_bytes_after(archived), self._environment.now()
         )
-        self._inspected_at = self._environment.now()
+        self._archive_inspected_at = self._environment.now()
         self._on_archived(archived)
-        if self.watcher is not None:
-            self.watcher.inspected(found)
+        if self.archive_watcher is not None:
+            self.archive_watcher.on_archive_inspected(found)
 
-    def _find_log_end(self, archive_state: ArchiveState | None) -> tuple[Bookmark, Bookmark]:
+    def _find_archived_log_end(self, archive_state: ArchiveState | None) -> tuple[Bookmark, Bookmark]:
         """Return the last complete archived entry and the archived log's end, which may be inside a large entry.
 
         An empty archive is bootstrapped first.
         """
         if archive_state is not None:
-            self._last_us = archive_state.last_us
-            if archive_state.chain.ranges:  # the segment's uploader may have died before it was durable
-                self._archive.store.sync(str(archive_state.chain.ranges[-1].segment))
-            return archive_state.newest.bookmark, archive_state.chain.end
+            self._last_archived_timestamp_us = archive_state.last_timestamp_us
+            if (
+                archive_state.segment_chain.ranges
+            ):  # the segment's uploader may have died before it was durable
+                self._archive.store.sync(str(archive_state.segment_chain.ranges[-1].segment))
+            return archive_state.newest_restore_point.bookmark, archive_state.segment_chain.end_position
         # A fork has a snapshot before it has a log, so a database with an empty archive is not a fork.
         snapshot_upload = SnapshotUpload(self._environment.new_upload_id(), self._environment.now)
-        start = self._archive.bootstrap(snapshot_upload).state.bookmark
+        start = self._archive.upload_empty_snapshot(snapshot_upload).snapshot_state.bookmark
         return start, start
 
-    async def _upload_segment(self, action: UploadSegment) -> None:
+    async def _upload_segment(self, action: UploadSegmentAction) -> None:
         try:
             try:
                 found, drained = await self._read_log_chunks(action)
             except Corrupt:
-                if self.schedule.archived in (None, action.after):
+                if self.schedule.archived_position in (None, action.after_position):
                     raise
                 # The partly uploaded entry is not in the log, so continue from the last complete entry.
-                action = msgspec.structs.replace(action, after=self.schedule.archived)
+                action = msgspec.structs.replace(action, after_position=self.schedule.archived_position)
                 found, drained = await self._read_log_chunks(action)
         except Corrupt:
-            self._missing_log_attempts += 1
-            if self._missing_log_attempts >= COLD_LOG_GAP_ATTEMPTS:
-                self.gap.set()
+            self._consecutive_log_read_failures += 1
+            if self._consecutive_log_read_failures >= MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP:
+                self.log_gap_event.set()
             raise
-        self._missing_log_attempts = 0
+        self._consecutive_log_read_failures = 0
         if not found:
-            self.schedule.uploaded(action.after, None, 0, drained=drained)
+            self.schedule.on_segment_uploaded(action.after_position, None, 0, drained=drained)
             return
-        chunks, index = await self._environment.run_in_thread(partial(self._upload, action.after, found))
+        chunks, index = await self._environment.run_in_thread(
+            partial(self._append_to_archive, action.after_position, found)
+        )
         drained = drained and len(chunks) == len(found)
-        self._last_us = index.log_chunks[-1].time_us
-        complete = next((one.position for one in reversed(index.log_chunks) if one.last), None)
+        self._last_archived_timestamp_us = index.log_chunks[-1].time_us
+        complete = next((one.position for one in reversed(index.log_chunks) if one.is_last_in_entry), None)
         size = sum(map(len, chunks))
-        self.schedule.uploaded(index.log_chunks[-1].position, complete, size, drained=drained)
+        self.schedule.on_segment_uploaded(index.log_chunks[-1].position, complete, size, drained=drained)
         if complete is not None:
             self._on_archived(complete)
 
-    def _upload(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], SegmentIndex]:
-        chunks = chunks_before_clock_regression(found, self._last_us)
-        return chunks, self._archive.append(after, chunks)
+    def _append_to_archive(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], SegmentIndex]:
+        chunks = chunks_before_clock_regression(found, self._last_archived_timestamp_us)
+        return chunks, self._archive.append_segment(after, chunks)
 
-    async def _read_log_chunks(self, action: UploadSegment) -> tuple[list[bytes], bool]:
+    async def _read_log_chunks(self, action: UploadSegmentAction) -> tuple[list[bytes], bool]:
         """Return the log chunks for one segment, and whether they include all that was committed at the start.
 
         Reading stops at the entry that was newest at the start, because writes may never pause, and the
         chunks already read would wait meanwhile.
         """
         chunks: list[bytes] = []
-        position, size, end = action.after, 0, self._committed_log.newest()
-        while size < action.limit:
+        position, size, end = action.after_position, 0, self._committed_log.newest_position()
+        while size < action.max_bytes:
             try:
-                more = await self._committed_log.read(position, action.limit - size)
+                more = await self._committed_log.read(position, action.max_bytes - size)
             except Unreachable:
                 if not chunks:
                     raise

@@ -21,25 +21,26 @@ from raylite.policies.quorum import Member
 
 
 class FetchChunks(msgspec.Struct, frozen=True):
-    """An effect: read the log chunks after position `after` from the follower `source`, for the lagging `peer`.
+    """An effect: read the log chunks after position `after` from the follower `source_follower`, for the lagging
+    `peer`.
 
-    Pass the reply to `Leader.fetched`.
+    Pass the reply to `Leader.on_fetch_reply`.
     """
 
     peer: str
-    source: Member
-    after: Bookmark
+    source_follower: Member
+    after_position: Bookmark
 
 
 class ForwardChunks(msgspec.Struct, frozen=True):
     """An effect: send a lagging peer an `Append` with the log chunks that were fetched from another follower."""
 
     peer: str
-    number: int
-    previous: Bookmark
+    message_number: int
+    previous_position: Bookmark
     chunks: Sequence[bytes]
-    position: Bookmark
-    committed: Bookmark
+    end_position: Bookmark
+    commit_position: Bookmark
 
 
 class SendRebase(msgspec.Struct, frozen=True):
@@ -49,8 +50,8 @@ class SendRebase(msgspec.Struct, frozen=True):
     """
 
     peer: str
-    number: int
-    base: LogBase
+    message_number: int
+    new_log_base: LogBase
 
 
 class PeerCatchUp:
@@ -66,42 +67,44 @@ class PeerCatchUp:
         commit_index: CommitIndex,
         sender: AppendSender,
     ) -> None:
-        self._window, self._peers = window, peers
-        self._commit_index, self._sender = commit_index, sender
+        self._chunk_window, self._peers = window, peers
+        self._commit_index, self._append_sender = commit_index, sender
 
-    def begin(self, peer: PeerProgress, after: Bookmark, now: float) -> list[FetchChunks]:
+    def start_fetch(self, peer: PeerProgress, after: Bookmark, now: float) -> list[FetchChunks]:
         """Request the log chunks after position `after` from another follower, on behalf of a lagging peer.
 
         If no follower can supply them, the next tick retries.
         """
-        peer.catch_up(after, now)
-        peer.source_matched_position = self._window.start
-        source = None if peer.is_disk_full else self._choose_source(peer, after)
+        peer.start_catch_up(after, now)
+        peer.window_start_at_fetch = self._chunk_window.start_position
+        source = None if peer.is_disk_full else self._choose_source_follower(peer, after)
         if source is None:
             peer.record_failed_fetch()
             return []
         return [FetchChunks(peer.id, source, after)]
 
-    def begin_for_lagging_peers(self, now: float) -> list[FetchChunks]:
+    def start_fetches_for_lagging_peers(self, now: float) -> list[FetchChunks]:
         """Start a catch-up for each streaming peer whose next chunk was evicted from the leader's in-memory window."""
         behind = [
             peer
             for peer in self._peers.values()
-            if peer.state is PeerState.STREAMING and peer.next < self._window.first
+            if peer.state is PeerState.STREAMING and peer.next_ordinal < self._chunk_window.first_ordinal
         ]
-        return [fetch for peer in behind for fetch in self.begin(peer, peer.next_position, now)]
+        return [
+            fetch for peer in behind for fetch in self.start_fetch(peer, peer.position_before_next_chunk, now)
+        ]
 
     def on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> list[FetchChunks]:
         """Fetch more chunks for a peer that acknowledged a position older than the leader's in-memory window.
 
         Stale replies are ignored.
         """
-        probed = peer.state is PeerState.PROBING and peer.is_sent_since_probe(reply.number)
-        if probed or (peer.state is PeerState.CATCHING_UP and reply.position == peer.forwarded_position):
-            return self.begin(peer, reply.position, now)
+        probed = peer.state is PeerState.PROBING and peer.was_sent_since_probe(reply.number)
+        if probed or (peer.state is PeerState.CATCHING_UP and reply.position == peer.last_forwarded_position):
+            return self.start_fetch(peer, reply.position, now)
         return []
 
-    def forward(
+    def forward_chunks(
         self, peer: PeerProgress, reply: m.Chunks, chunks: Sequence[Chunk], now: float
     ) -> list[ForwardChunks]:
         """Send the lagging peer those of the fetched chunks that are known to belong to this leader's log."""
@@ -109,50 +112,50 @@ class PeerCatchUp:
             (
                 i
                 for i, chunk in enumerate(chunks)
-                if not self.is_in_leader_log(chunk.position, peer.source_matched_position)
+                if not self.is_in_leader_log(chunk.position, peer.window_start_at_fetch)
             ),
             len(chunks),
         )
         if count == 0:
             peer.record_failed_fetch()
             return []
-        self._sender.number += 1
-        number, position = self._sender.number, chunks[count - 1].position
-        peer.record_forward(number, position, now)
+        self._append_sender.last_message_number += 1
+        number, position = self._append_sender.last_message_number, chunks[count - 1].position
+        peer.record_forwarded_chunks(number, position, now)
         commit_position = self._commit_position_for(chunks[:count])
         return [ForwardChunks(peer.id, number, reply.after, reply.chunks[:count], position, commit_position)]
 
-    def rebase(self, peer: PeerProgress, base: LogBase, now: float) -> list[SendRebase]:
+    def send_rebase(self, peer: PeerProgress, base: LogBase, now: float) -> list[SendRebase]:
         """Restart the peer's log after the committed entry `base`. Only cold storage has the earlier entries."""
-        self._sender.number += 1
-        peer.record_forward(self._sender.number, base.position, now)
-        return [SendRebase(peer.id, self._sender.number, base)]
+        self._append_sender.last_message_number += 1
+        peer.record_forwarded_chunks(self._append_sender.last_message_number, base.position, now)
+        return [SendRebase(peer.id, self._append_sender.last_message_number, base)]
 
     def on_rebased(
         self, peer: PeerProgress, reply: m.Rebased, now: float
     ) -> Sequence[FetchChunks | SendAppend]:
         """Handle a follower's confirmation that its log now starts at a later entry. Send it any entries after that."""
-        if peer.state is not PeerState.CATCHING_UP or not peer.is_sent_since_probe(reply.number):
+        if peer.state is not PeerState.CATCHING_UP or not peer.was_sent_since_probe(reply.number):
             return []
         peer.record_reply(now)
-        ordinal = self._window.find(reply.position)
+        ordinal = self._chunk_window.ordinal_after(reply.position)
         if ordinal is None:
-            return self.begin(peer, reply.position, now)
+            return self.start_fetch(peer, reply.position, now)
         peer.stream_from(ordinal, reply.position)
-        return self._sender.send_pending_or_heartbeat(peer, now)
+        return self._append_sender.send_pending_or_heartbeat(peer, now)
 
     def _commit_position_for(self, chunks: Sequence[Chunk]) -> Bookmark:
         """Return the commit position to send with these chunks, capped at their last complete entry."""
         committed = self._commit_index.position
-        whole = next((chunk.position for chunk in reversed(chunks) if chunk.last), committed)
+        whole = next((chunk.position for chunk in reversed(chunks) if chunk.is_last_in_entry), committed)
         return min(whole, committed, key=lambda position: position.sequence)
 
-    def _choose_source(self, peer: PeerProgress, after: Bookmark) -> Member | None:
+    def _choose_source_follower(self, peer: PeerProgress, after: Bookmark) -> Member | None:
         """Return a follower from which to read the chunks that `peer` lacks, or None if there is none.
 
         Its log must match the leader's up to the leader's in-memory window, and up to `after` if that is later.
         """
-        needed = max(self._window.first, self._window.find(after) or 0)
+        needed = max(self._chunk_window.first_ordinal, self._chunk_window.ordinal_after(after) or 0)
         sources = [
             one.member
             for one in self._peers.values()
@@ -161,7 +164,7 @@ class PeerCatchUp:
             and one.acked_ordinal >= needed
             and one.state is PeerState.STREAMING
         ]
-        return sources[self._sender.number % len(sources)] if sources else None
+        return sources[self._append_sender.last_message_number % len(sources)] if sources else None
 
     def is_in_leader_log(self, position: Bookmark, matched: Bookmark) -> bool:
         """Return whether a position read from a follower is certainly in the leader's log.
@@ -169,4 +172,4 @@ class PeerCatchUp:
         The follower's log is known to match the leader's up to `matched`.
         """
         before = (position.epoch, position.sequence) <= (matched.epoch, matched.sequence)
-        return before or self._window.find(position) is not None
+        return before or self._chunk_window.ordinal_after(position) is not None

@@ -16,14 +16,14 @@ from itertools import pairwise
 
 import msgspec
 
-from raylite.policies.bookmark import Bookmark, extend
+from raylite.policies.bookmark import Bookmark, extend_log_digest
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
-from raylite.policies.versions import check_stored
+from raylite.policies.versions import check_stored_version
 
 VERSION = 2
 """The format version of new log chunks. Older chunks are never converted, as log digests cover their bytes."""
-_HEADER = struct.Struct(">BBBBIQIQIIII")
+_CHUNK_HEADER_STRUCT = struct.Struct(">BBBBIQIQIIII")
 _LAST_CHUNK_FLAG = 1
 
 
@@ -43,83 +43,88 @@ class ChunkHeader(msgspec.Struct, frozen=True):
     """The header of a log chunk.
 
     Attributes:
-        number: The index of the chunk within its entry.
+        index_in_entry: The index of the chunk within its entry.
         time_us: Unix time. It decreases along a log only where the leader's clock was set back.
         page_size: Bytes per page.
-        database_pages: The size of the database after the entry.
-        extra: For MEMBERS, the encoded members. For EMPTY and the last chunk of a WRITE, the idempotency keys and
+        database_page_count: The size of the database after the entry.
+        extra_data: For MEMBERS, the encoded members. For EMPTY and the last chunk of a WRITE, the idempotency keys and
             results of the entry's writes.
     """
 
     kind: EntryKind
-    last: bool
+    is_last_in_entry: bool
     epoch: int
     sequence: int
-    number: int
+    index_in_entry: int
     time_us: int
     page_size: int
-    database_pages: int
-    extra: bytes = b""
+    database_page_count: int
+    extra_data: bytes = b""
     version: int = VERSION
 
 
 class Chunk(msgspec.Struct, frozen=True):
-    """The metadata of a log chunk, which is a log entry or one part of a large one. `size` is its encoded length."""
+    """The metadata of a log chunk, which is a log entry or one part of a large one.
+
+    `size_bytes` is its encoded length.
+    """
 
     position: Bookmark
     kind: EntryKind
-    number: int
-    last: bool
-    size: int
+    index_in_entry: int
+    is_last_in_entry: bool
+    size_bytes: int
     time_us: int = 0
-    members: Members | None = None
+    new_members: Members | None = None
 
 
 class ChunkPages(msgspec.Struct, frozen=True):
     """The pages of one chunk: their page numbers (from 1), and their contents in the same order."""
 
-    numbers: Sequence[int]
+    page_numbers: Sequence[int]
     contents: Sequence[bytes | memoryview]
 
 
 def encode(header: ChunkHeader, pages: ChunkPages) -> bytes:
     """Encode a log chunk."""
-    count = len(pages.numbers)
-    head = _HEADER.pack(
-        header.version, header.kind, _LAST_CHUNK_FLAG if header.last else 0, 0, header.epoch,
-        header.sequence, header.number,
-        header.time_us, header.page_size, header.database_pages, len(header.extra), count,
+    count = len(pages.page_numbers)
+    head = _CHUNK_HEADER_STRUCT.pack(
+        header.version, header.kind, _LAST_CHUNK_FLAG if header.is_last_in_entry else 0, 0, header.epoch,
+        header.sequence, header.index_in_entry,
+        header.time_us, header.page_size, header.database_page_count, len(header.extra_data), count,
     )  # fmt: skip
-    return b"".join((head, header.extra, struct.pack(f">{count}I", *pages.numbers), *pages.contents))
+    return b"".join(
+        (head, header.extra_data, struct.pack(f">{count}I", *pages.page_numbers), *pages.contents)
+    )
 
 
 def decode_header(encoded: bytes | memoryview) -> tuple[ChunkHeader, int]:
     """Return a chunk's header and page count. Raise `Corrupt` if the header or the length is invalid."""
-    if len(encoded) < _HEADER.size:
+    if len(encoded) < _CHUNK_HEADER_STRUCT.size:
         raise Corrupt(
             "a chunk of a log entry",
             "header",
             f"the chunk has only {len(encoded)} bytes, too few for a header",
         )
     version, kind, flags, zero, epoch, sequence, number, time_us, page_size, database_pages, extra, count = (
-        _HEADER.unpack_from(encoded)
+        _CHUNK_HEADER_STRUCT.unpack_from(encoded)
     )
     if not 1 <= version <= VERSION or kind not in _ENTRY_KINDS_BY_NUMBER or flags & ~_LAST_CHUNK_FLAG or zero:
-        where = _describe_location(epoch, sequence, number)
+        where = _format_chunk_location(epoch, sequence, number)
         raise Corrupt(
             "a chunk of a log entry",
             where,
             f"the header is invalid (version {version}, kind {kind}, flags {flags})",
         )
-    expected = _HEADER.size + extra + count * (4 + page_size)
+    expected = _CHUNK_HEADER_STRUCT.size + extra + count * (4 + page_size)
     if len(encoded) != expected:
-        where = _describe_location(epoch, sequence, number)
+        where = _format_chunk_location(epoch, sequence, number)
         raise Corrupt(
             "a chunk of a log entry",
             where,
             f"the chunk has {len(encoded)} bytes, but its header says {expected}",
         )
-    blob = bytes(encoded[_HEADER.size : _HEADER.size + extra])
+    blob = bytes(encoded[_CHUNK_HEADER_STRUCT.size : _CHUNK_HEADER_STRUCT.size + extra])
     header = ChunkHeader(
         _ENTRY_KINDS_BY_NUMBER[kind],
         flags == _LAST_CHUNK_FLAG,
@@ -142,10 +147,10 @@ def check_version(encoded: bytes | memoryview, what: str) -> None:
     from a flipped bit.
     """
     if encoded:
-        check_stored(what, encoded[0], VERSION)
+        check_stored_version(what, encoded[0], VERSION)
 
 
-def _describe_location(epoch: int, sequence: int, number: int) -> str:
+def _format_chunk_location(epoch: int, sequence: int, number: int) -> str:
     return f"epoch {epoch}, sequence {sequence}, chunk {number}"
 
 
@@ -157,14 +162,14 @@ def decode_pages(encoded: bytes | memoryview) -> tuple[ChunkHeader, ChunkPages]:
     """
     header, count = decode_header(encoded)
     view = memoryview(encoded)
-    first = _HEADER.size + len(header.extra)
+    first = _CHUNK_HEADER_STRUCT.size + len(header.extra_data)
     numbers = struct.unpack_from(f">{count}I", view, first)
-    if not all(one < other for one, other in pairwise((0, *numbers, header.database_pages + 1))):
-        where = _describe_location(header.epoch, header.sequence, header.number)
+    if not all(one < other for one, other in pairwise((0, *numbers, header.database_page_count + 1))):
+        where = _format_chunk_location(header.epoch, header.sequence, header.index_in_entry)
         raise Corrupt(
             "a chunk of a log entry",
             where,
-            f"the page numbers are out of order or outside the range 1 to {header.database_pages}",
+            f"the page numbers are out of order or outside the range 1 to {header.database_page_count}",
         )
     first += 4 * count
     size = header.page_size
@@ -176,22 +181,22 @@ def decode_pages(encoded: bytes | memoryview) -> tuple[ChunkHeader, ChunkPages]:
 def consecutive_page_runs(pages: ChunkPages) -> Iterator[tuple[int, bytes]]:
     """Yield each run of consecutive pages as its first page number and its concatenated contents."""
     first = 0
-    for end, number in enumerate(pages.numbers, 1):
-        if end == len(pages.numbers) or pages.numbers[end] != number + 1:
-            yield pages.numbers[first], b"".join(pages.contents[first:end])
+    for end, number in enumerate(pages.page_numbers, 1):
+        if end == len(pages.page_numbers) or pages.page_numbers[end] != number + 1:
+            yield pages.page_numbers[first], b"".join(pages.contents[first:end])
             first = end
 
 
-def encoded_outcomes_of(header: ChunkHeader) -> bytes:
+def encoded_write_outcomes(header: ChunkHeader) -> bytes:
     """Return the encoded idempotency keys and write results in a chunk's header, or empty bytes if it has none."""
-    if header.kind is EntryKind.MEMBERS or not header.extra:
+    if header.kind is EntryKind.MEMBERS or not header.extra_data:
         return b""
     if header.version == 1:  # version 1 stores a single outcome instead of an array
-        return msgspec.msgpack.encode([header.extra])
-    return header.extra
+        return msgspec.msgpack.encode([header.extra_data])
+    return header.extra_data
 
 
-def describe(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
+def parse_chunk_metadata(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
     """Parse the metadata of the encoded chunk that follows position `previous`.
 
     Raise `Corrupt` if it is out of order.
@@ -203,16 +208,26 @@ def describe(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
             f"epoch {header.epoch}, sequence {header.sequence}",
             f"the entry is out of order after entry {previous}",
         )
-    position = Bookmark(header.epoch, header.sequence, previous.history, extend(previous.digest, encoded))
-    members = decode_members(header.extra) if header.kind is EntryKind.MEMBERS else None
-    return Chunk(position, header.kind, header.number, header.last, len(encoded), header.time_us, members)
+    position = Bookmark(
+        header.epoch, header.sequence, previous.history, extend_log_digest(previous.digest, encoded)
+    )
+    members = decode_members(header.extra_data) if header.kind is EntryKind.MEMBERS else None
+    return Chunk(
+        position,
+        header.kind,
+        header.index_in_entry,
+        header.is_last_in_entry,
+        len(encoded),
+        header.time_us,
+        members,
+    )
 
 
 def parse_chunks_metadata(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Chunk]:
-    """Return the metadata of the consecutive encoded chunks that follow `previous`. See `describe`."""
+    """Return the metadata of the consecutive encoded chunks that follow `previous`. See `parse_chunk_metadata`."""
     chunks: list[Chunk] = []
     for one in encoded:
-        chunk = describe(previous, one)
+        chunk = parse_chunk_metadata(previous, one)
         chunks.append(chunk)
         previous = chunk.position
     return chunks

@@ -15,8 +15,8 @@ from raylite.actors.core.chunk import (
     encode,
     encode_members,
 )
-from raylite.policies.bookmark import Bookmark, extend
-from raylite.policies.limits import CHUNK_BYTES, FOLLOWER_CLOCK_SKEW_SECONDS
+from raylite.policies.bookmark import Bookmark, extend_log_digest
+from raylite.policies.limits import FOLLOWER_CLOCK_SKEW_SECONDS, MAX_LOG_CHUNK_BYTES
 from raylite.policies.quorum import Members
 
 
@@ -24,13 +24,16 @@ class WalChunk(msgspec.Struct, frozen=True):
     """A chunk whose pages are read from the WAL on demand. `read` returns the page in a WAL frame."""
 
     header: ChunkHeader
-    numbers: Sequence[int]
-    frames: Sequence[int]
-    read: Callable[[int], bytes]
+    page_numbers: Sequence[int]
+    frame_numbers: Sequence[int]
+    read_frame_page: Callable[[int], bytes]
 
-    def load(self) -> bytes:
+    def read_and_encode(self) -> bytes:
         """Read the pages from the WAL and return the encoded chunk."""
-        return encode(self.header, ChunkPages(self.numbers, [self.read(frame) for frame in self.frames]))
+        return encode(
+            self.header,
+            ChunkPages(self.page_numbers, [self.read_frame_page(frame) for frame in self.frame_numbers]),
+        )
 
 
 class NewChunk(Chunk, frozen=True, kw_only=True):
@@ -39,7 +42,7 @@ class NewChunk(Chunk, frozen=True, kw_only=True):
     `source` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames in the WAL.
     """
 
-    source: bytes | WalChunk
+    data_source: bytes | WalChunk
 
 
 class EntryWriter:
@@ -49,25 +52,25 @@ class EntryWriter:
     earlier timestamps were wrong.
 
     Attributes:
-        tail: The position after the last chunk.
+        last_chunk_position: The position after the last chunk.
         last_entry_position: The position after the last complete entry. Any thread may read it.
     """
 
-    def __init__(self, epoch: int, tail: Bookmark, tail_us: int, clock_us: Callable[[], int]) -> None:
-        self.epoch, self.tail, self.last_entry_position = epoch, tail, tail
-        self._last_us = tail_us
-        self._clock_us = clock_us
+    def __init__(self, epoch: int, tail: Bookmark, tail_time_us: int, clock_us: Callable[[], int]) -> None:
+        self.epoch, self.last_chunk_position, self.last_entry_position = epoch, tail, tail
+        self._last_timestamp_us = tail_time_us
+        self._read_clock_us = clock_us
         self._last_clock_reading_us = 0
 
-    def empty(self, outcomes: bytes = b"", version: int = VERSION) -> NewChunk:
+    def create_empty_entry(self, outcomes: bytes = b"", version: int = VERSION) -> NewChunk:
         """Create a log entry without pages: an epoch's initial no-op, or one that only logs idempotency keys."""
         return self._create_entry_without_pages(EntryKind.EMPTY, outcomes, None, version)
 
-    def members(self, members: Members) -> NewChunk:
+    def create_membership_entry(self, members: Members) -> NewChunk:
         """Create an entry that changes the membership."""
         return self._create_entry_without_pages(EntryKind.MEMBERS, encode_members(members), members)
 
-    def write(
+    def create_write_entry(
         self,
         page_size: int,
         database_pages: int,
@@ -84,9 +87,9 @@ class EntryWriter:
             read: Returns the page in a WAL frame.
             outcomes: The encoded idempotency keys and results of the commit's writes. The last chunk carries them.
         """
-        per_chunk = max(1, CHUNK_BYTES // page_size)
+        per_chunk = max(1, MAX_LOG_CHUNK_BYTES // page_size)
         count = -(-len(pages) // per_chunk)
-        sequence, time_us = self.tail.sequence + 1, self._next_timestamp_us()
+        sequence, time_us = self.last_chunk_position.sequence + 1, self._next_timestamp_us()
         for number in range(count):
             part = pages[number * per_chunk : (number + 1) * per_chunk]
             last = number == count - 1
@@ -95,14 +98,23 @@ class EntryWriter:
                 outcomes if last else b"",
             )  # fmt: skip
             span = WalChunk(header, [page for page, _ in part], [frame for _, frame in part], read)
-            encoded = span.load()
+            encoded = span.read_and_encode()
             yield self._add_chunk(header, encoded, None, encoded if count == 1 else span)
 
     def _create_entry_without_pages(
         self, kind: EntryKind, extra: bytes, members: Members | None, version: int = VERSION
     ) -> NewChunk:
         header = ChunkHeader(
-            kind, True, self.epoch, self.tail.sequence + 1, 0, self._next_timestamp_us(), 0, 0, extra, version
+            kind,
+            True,
+            self.epoch,
+            self.last_chunk_position.sequence + 1,
+            0,
+            self._next_timestamp_us(),
+            0,
+            0,
+            extra,
+            version,
         )
         encoded = encode(header, ChunkPages((), ()))
         return self._add_chunk(header, encoded, members, encoded)
@@ -110,24 +122,26 @@ class EntryWriter:
     def _add_chunk(
         self, header: ChunkHeader, encoded: bytes, members: Members | None, source: bytes | WalChunk
     ) -> NewChunk:
-        digest = extend(self.tail.digest, encoded)
-        self.tail = Bookmark(self.epoch, header.sequence, self.tail.history, digest)
-        if header.last:
-            self.last_entry_position = self.tail
+        digest = extend_log_digest(self.last_chunk_position.digest, encoded)
+        self.last_chunk_position = Bookmark(
+            self.epoch, header.sequence, self.last_chunk_position.history, digest
+        )
+        if header.is_last_in_entry:
+            self.last_entry_position = self.last_chunk_position
         return NewChunk(
-            self.tail,
+            self.last_chunk_position,
             header.kind,
-            header.number,
-            header.last,
+            header.index_in_entry,
+            header.is_last_in_entry,
             len(encoded),
             header.time_us,
             members,
-            source=source,
+            data_source=source,
         )
 
     def _next_timestamp_us(self) -> int:
-        reading_us = self._clock_us()
+        reading_us = self._read_clock_us()
         was_set_back = reading_us < self._last_clock_reading_us - FOLLOWER_CLOCK_SKEW_SECONDS * 1e6 / 2
         self._last_clock_reading_us = reading_us
-        self._last_us = reading_us if was_set_back else max(self._last_us, reading_us)
-        return self._last_us
+        self._last_timestamp_us = reading_us if was_set_back else max(self._last_timestamp_us, reading_us)
+        return self._last_timestamp_us

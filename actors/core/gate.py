@@ -32,7 +32,7 @@ from raylite.policies.quorum import majority
 T = TypeVar("T")
 
 
-class CommitQueue(Generic[T]):
+class CommitWaitQueue(Generic[T]):
     """A queue of at most `bound` waiters, each waiting for a sequence number to be committed.
 
     Waiters are ordered by sequence number and then by arrival. Every waiter's number is above `committed_sequence`. A
@@ -40,63 +40,63 @@ class CommitQueue(Generic[T]):
     """
 
     def __init__(self, bound: int) -> None:
-        self.bound = bound
+        self.max_waiters = bound
         self.committed_sequence = -1
-        self.error: Error | None = None
+        self.close_error: Error | None = None
         self._arrival_count = 0
-        self._heap: list[tuple[int, int, T]] = []
+        self._waiter_heap: list[tuple[int, int, T]] = []
 
     def __len__(self) -> int:
-        return len(self._heap)
+        return len(self._waiter_heap)
 
-    def wait(self, sequence: int, waiter: T) -> bool:
+    def enqueue_unless_committed(self, sequence: int, waiter: T) -> bool:
         """Return True if the entry `sequence` is already committed. Otherwise queue `waiter` and return False.
 
         Raises the error that closed the queue, or `Overloaded` if the queue is full. The query has already run at this
         point, so admission must also count the queries that are still running.
         """
-        if self.error is not None:
-            raise self.error
+        if self.close_error is not None:
+            raise self.close_error
         if sequence <= self.committed_sequence:
             return True
-        if len(self._heap) >= self.bound:
+        if len(self._waiter_heap) >= self.max_waiters:
             raise Overloaded(
-                f"the primary already has {self.bound:,} responses that are waiting for a quorum of followers",
-                self.bound,
+                f"the primary already has {self.max_waiters:,} responses that are waiting for a quorum of followers",
+                self.max_waiters,
             )
         self._arrival_count += 1
-        heapq.heappush(self._heap, (sequence, self._arrival_count, waiter))
+        heapq.heappush(self._waiter_heap, (sequence, self._arrival_count, waiter))
         return False
 
-    def committed(self, sequence: int) -> list[T]:
+    def release_up_to(self, sequence: int) -> list[T]:
         """Record that the log is committed up to `sequence`. Remove and return the released waiters, in order."""
         self.committed_sequence = max(self.committed_sequence, sequence)
         released: list[T] = []
-        while self._heap and self._heap[0][0] <= self.committed_sequence:
-            released.append(heapq.heappop(self._heap)[2])
+        while self._waiter_heap and self._waiter_heap[0][0] <= self.committed_sequence:
+            released.append(heapq.heappop(self._waiter_heap)[2])
         return released
 
-    def drop(self, chosen: Callable[[T], bool]) -> list[T]:
+    def remove_matching(self, chosen: Callable[[T], bool]) -> list[T]:
         """Remove the waiters that match the predicate `chosen`, such as expired ones, and return them in order."""
-        ordered = sorted(self._heap, key=lambda held: held[:2])
+        ordered = sorted(self._waiter_heap, key=lambda held: held[:2])
         dropped = [held[2] for held in ordered if chosen(held[2])]
         if dropped:
             # A sorted list is a heap.
-            self._heap = [held for held in ordered if not chosen(held[2])]
+            self._waiter_heap = [held for held in ordered if not chosen(held[2])]
         return dropped
 
     def close(self, error: Error) -> list[T]:
         """Close the queue and return all waiters in order.
 
-        `wait` then raises the `error` of the first call to `close`.
+        `enqueue_unless_committed` then raises the `error` of the first call to `close`.
         """
-        if self.error is None:
-            self.error = error
-        return self.drop(lambda _: True)
+        if self.close_error is None:
+            self.close_error = error
+        return self.remove_matching(lambda _: True)
 
 
 class Respond(msgspec.Struct, frozen=True):
-    """An effect: send a client the held query response that `token` identifies, or send `error` if it is set."""
+    """An effect: send a client the held response that `request_token` identifies, or send `error` if it is set."""
 
     token: object
     bookmark: Bookmark
@@ -107,50 +107,52 @@ class HeldResponse(msgspec.Struct, frozen=True):
     """A query's response that is held back until the log entries that the query may have seen are committed.
 
     Attributes:
-        position: The newest entry that the query may have seen.
-        wrote: Whether the query created a log entry.
+        required_position: The newest entry that the query may have seen.
+        is_write: Whether the query created a log entry.
         deadline: When the response times out.
-        since: If set, the response also times out CONFIRM_SECONDS after this time or after the followers last made
-            progress, whichever is later.
+        commit_wait_started_at: If set, the response also times out CONFIRM_SECONDS after this time or after the
+            followers last made progress, whichever is later.
     """
 
-    token: object
-    position: Bookmark
-    wrote: bool
+    request_token: object
+    required_position: Bookmark
+    is_write: bool
     deadline: float
-    since: float | None = None
+    commit_wait_started_at: float | None = None
 
 
 class QueryGate:
     """Admits queries to a primary, and holds each response until the data that it reflects is committed.
 
-    After `end`, it releases only errors. `responses_awaiting_lease` holds responses that are committed but wait for the
-    lease. The quorum check is cached until `_next_quorum_check_at`.
+    After `stop_and_fail_responses`, it releases only errors. `responses_awaiting_lease` holds responses that are
+    committed but wait for the lease. The quorum check is cached until `_next_quorum_check_at`.
     """
 
     def __init__(self, name: str, leader: Leader, history: LogHistory) -> None:
         self.name = name
-        self._leader, self._history = leader, history
+        self._leader, self._log_history = leader, history
         # The read queue and the write queue hold WAITING_QUERIES each.
-        self._max_admitted = 2 * limits.WAITING_QUERIES
+        self._max_admitted_queries = 2 * limits.WAITING_QUERIES
         # Steps of open transactions may exceed the limit. The gate has a slot for every admitted query, because a
         # query that has already run can no longer be rejected.
-        self._queue: CommitQueue[HeldResponse] = CommitQueue(self._max_admitted + limits.WAITING_QUERIES)
+        self._responses_awaiting_commit: CommitWaitQueue[HeldResponse] = CommitWaitQueue(
+            self._max_admitted_queries + limits.WAITING_QUERIES
+        )
         self.responses_awaiting_lease: list[HeldResponse] = []
-        self._admitted_count = 0
+        self._admitted_query_count = 0
         self._next_quorum_check_at = -math.inf
         self._responsive_follower_count = 0
-        self._stopped = False
+        self._is_stopped = False
 
     @property
     def has_held_responses(self) -> bool:
         """Whether a response waits for a commit or for the lease."""
-        return bool(self.responses_awaiting_lease or self._queue)
+        return bool(self.responses_awaiting_lease or self._responses_awaiting_commit)
 
     # Admission
 
     def admit(self, bookmark: Bookmark | None, now: float, *, in_transaction: bool = False) -> None:
-        """Admit a query or raise. Call `release_slot` once for each admitted query.
+        """Admit a query or raise. Call `release_query_slot` once for each admitted query.
 
         Args:
             bookmark: The state that the query must see, if any.
@@ -165,39 +167,40 @@ class QueryGate:
             BookmarkError: The bookmark is not in this database's history.
             StorageFull: The followers cannot store the pending entries, so even a read could not be answered.
         """
-        if self._stopped:
+        if self._is_stopped:
             raise self._not_primary_error()
         if now >= self._next_quorum_check_at or self._leader.has_follower_low_on_space:
             self._check_quorum(now)
-        limit = self._queue.bound if in_transaction else self._max_admitted
-        if self._admitted_count >= limit:
+        limit = self._responses_awaiting_commit.max_waiters if in_transaction else self._max_admitted_queries
+        if self._admitted_query_count >= limit:
             raise Overloaded(
                 f"database {self.name!r} has reached its limit of {limit:,} queries in flight",
                 limit,
             )
         if bookmark is not None:
             self._check_bookmark(bookmark, now)
-        self._admitted_count += 1
+        self._admitted_query_count += 1
 
-    def release_slot(self) -> None:
+    def release_query_slot(self) -> None:
         """Stop counting an admitted query towards the in-flight limit, because it was answered or abandoned."""
-        self._admitted_count -= 1
+        self._admitted_query_count -= 1
 
     def _check_quorum(self, now: float) -> None:
         """Raise if too few followers are available to run a query."""
         voters, self._next_quorum_check_at = self._leader.voters, now
-        self._responsive_follower_count = voters.responsive_count(now)
+        self._responsive_follower_count = voters.responsive_member_count(now)
         if not voters.has_responsive_quorum(now):
             raise self._no_quorum_error()
-        if self._leader.commit_index.uncommitted and not voters.can_quorum_append(now):
+        if self._leader.commit_index.uncommitted_chunk_count and not voters.can_quorum_append(now):
             raise self._storage_full_error()
-        self._next_quorum_check_at = now + limits.QUORUM_CHECK_SECONDS
+        self._next_quorum_check_at = now + limits.QUORUM_CHECK_REUSE_SECONDS
 
     def write_rejection_error(self, now: float) -> StorageFull | None:
         """Return the error for new writes if too few followers have disk space. Reads may still run."""
         return (
             self._storage_full_error()
-            if self._leader.has_follower_low_on_space and not self._leader.voters.has_space(now)
+            if self._leader.has_follower_low_on_space
+            and not self._leader.voters.has_quorum_with_disk_space(now)
             else None
         )
 
@@ -206,70 +209,76 @@ class QueryGate:
 
         A bookmark of a higher epoch indicates a newer primary, and raises `NotPrimary` unless the lease is still valid.
         """
-        self._history.check_same_database(bookmark)
+        self._log_history.check_same_database(bookmark)
         if bookmark.epoch > self._leader.epoch and not self._leader.holds_lease(now):
             raise self._not_primary_error()
-        self._history.check(bookmark)
+        self._log_history.check_bookmark(bookmark)
 
     # Releasing responses
 
-    def finished(self, waiting: HeldResponse, now: float) -> list[Respond]:
+    def on_query_finished(self, waiting: HeldResponse, now: float) -> list[Respond]:
         """Hold the response of a finished query until everything that it may have seen is committed."""
-        if self._stopped:
+        if self._is_stopped:
             return [self._error_response(waiting)]
-        if waiting.position.sequence <= self._leader.committed.sequence:
-            return self._release([waiting], now)
-        self._queue.wait(waiting.position.sequence, waiting)
+        if waiting.required_position.sequence <= self._leader.commit_position.sequence:
+            return self._release_responses([waiting], now)
+        self._responses_awaiting_commit.enqueue_unless_committed(waiting.required_position.sequence, waiting)
         return []
 
-    def committed(self, position: Bookmark, now: float) -> list[Respond]:
+    def on_committed(self, position: Bookmark, now: float) -> list[Respond]:
         """Release the responses that were waiting for the log to be committed up to `position`."""
-        return self._release(self._queue.committed(position.sequence), now)
+        return self._release_responses(self._responses_awaiting_commit.release_up_to(position.sequence), now)
 
-    def release_if_leased(self, now: float) -> list[Respond]:
+    def release_responses_if_leased(self, now: float) -> list[Respond]:
         """Release the read responses that were waiting for the leader lease, if that lease is valid again."""
         waiting, self.responses_awaiting_lease = self.responses_awaiting_lease, []
-        return self._release(waiting, now)
+        return self._release_responses(waiting, now)
 
     def tick(self, now: float) -> list[Respond]:
         """Refresh the quorum check, and return errors for the responses that have timed out."""
         with suppress(Error):
             self._check_quorum(now)
-        late = [*self._queue.drop(lambda one: self._has_timed_out(one, now))]
+        late = [*self._responses_awaiting_commit.remove_matching(lambda one: self._has_timed_out(one, now))]
         late += [one for one in self.responses_awaiting_lease if self._has_timed_out(one, now)]
         self.responses_awaiting_lease = [
             one for one in self.responses_awaiting_lease if not self._has_timed_out(one, now)
         ]
         return [self._error_response(one) for one in late]
 
-    def end(self) -> list[Respond]:
+    def stop_and_fail_responses(self) -> list[Respond]:
         """Fail all held responses: writes with `OutcomeUnknown`, reads with `NotPrimary`."""
-        self._stopped = True
-        waiting = [*self._queue.close(self._not_primary_error()), *self.responses_awaiting_lease]
+        self._is_stopped = True
+        waiting = [
+            *self._responses_awaiting_commit.close(self._not_primary_error()),
+            *self.responses_awaiting_lease,
+        ]
         self.responses_awaiting_lease = []
         return [self._error_response(one) for one in waiting]
 
-    def _release(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
+    def _release_responses(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
         """Release committed responses. Reads also need a valid lease, whereas a write's commit proves leadership."""
-        reads = [one for one in waiting if not one.wrote]
+        reads = [one for one in waiting if not one.is_write]
         if reads and not self._leader.holds_lease(now):
             self.responses_awaiting_lease += reads
-            waiting = [one for one in waiting if one.wrote]
-        return [Respond(one.token, one.position, None) for one in waiting]
+            waiting = [one for one in waiting if one.is_write]
+        return [Respond(one.request_token, one.required_position, None) for one in waiting]
 
     def _has_timed_out(self, waiting: HeldResponse, now: float) -> bool:
-        if waiting.deadline <= now or waiting.since is None:
+        if waiting.deadline <= now or waiting.commit_wait_started_at is None:
             return waiting.deadline <= now
-        return now - max(waiting.since, self._leader.commit_index.advanced_at) >= limits.CONFIRM_SECONDS
+        return (
+            now - max(waiting.commit_wait_started_at, self._leader.commit_index.advanced_at)
+            >= limits.CONFIRM_SECONDS
+        )
 
     # Errors
 
     def _error_response(self, waiting: HeldResponse) -> Respond:
-        error = self._outcome_unknown() if waiting.wrote else self._unavailable_error()
-        return Respond(waiting.token, waiting.position, error)
+        error = self._outcome_unknown_error() if waiting.is_write else self._unavailable_error()
+        return Respond(waiting.request_token, waiting.required_position, error)
 
-    def _outcome_unknown(self) -> OutcomeUnknown:
-        if self._stopped:
+    def _outcome_unknown_error(self) -> OutcomeUnknown:
+        if self._is_stopped:
             return OutcomeUnknown(
                 self.name,
                 "the database's primary stopped or was replaced before a quorum confirmed the write",
@@ -281,7 +290,7 @@ class QueryGate:
         )
 
     def _unavailable_error(self) -> Unavailable | StorageFull:
-        if self._stopped:
+        if self._is_stopped:
             return self._not_primary_error()
         return (
             self._storage_full_error()

@@ -6,10 +6,10 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable
 
-from raylite.actors.core.log_index import record_epoch
+from raylite.actors.core.log_index import record_epoch_start
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError
-from raylite.policies.limits import RECOVERY_EPOCHS, REMEMBERED_POSITIONS
+from raylite.policies.limits import MAX_KEPT_LOG_DIGESTS, RECOVERY_EPOCH_JUMP
 
 _MEMORY_BYTES_PER_ITEM = 180
 """The approximate bytes of memory that `LogHistory` uses for each digest or epoch that it keeps."""
@@ -19,53 +19,56 @@ class LogHistory:
     """Tells whether a position belongs to a log, by digest for recent entries and by epoch for older ones.
 
     Attributes:
-        end: The newest known entry.
-        epochs: Pairs of an epoch and the sequence number of its first entry, in ascending order.
+        last_entry_position: The newest known entry.
+        epoch_table: Pairs of an epoch and the sequence number of its first entry, in ascending order.
     """
 
     def __init__(self, end: Bookmark, epochs: Iterable[tuple[int, int]] = ()) -> None:
-        self.end = end
-        self._epochs = list(epochs)
-        self._digests: OrderedDict[int, bytes] = OrderedDict({end.sequence: end.digest})
+        self.last_entry_position = end
+        self._epoch_table = list(epochs)
+        self._digests_by_sequence: OrderedDict[int, bytes] = OrderedDict({end.sequence: end.digest})
 
     @property
-    def epochs(self) -> tuple[tuple[int, int], ...]:
+    def epoch_table(self) -> tuple[tuple[int, int], ...]:
         """The epoch table: pairs of an epoch and the sequence number of its first entry."""
-        return tuple(self._epochs)
+        return tuple(self._epoch_table)
 
     @property
     def memory_bytes(self) -> int:
         """An estimate of the history's size in memory."""
-        return (len(self._digests) + len(self._epochs)) * _MEMORY_BYTES_PER_ITEM
+        return (len(self._digests_by_sequence) + len(self._epoch_table)) * _MEMORY_BYTES_PER_ITEM
 
     def merge_epoch_table(self, epochs: Iterable[tuple[int, int]]) -> None:
         """Adopt a leader's table of epochs, and keep the local epochs that are newer."""
         reported = list(epochs)
         last = reported[-1] if reported else (0, 0)
-        self._epochs = reported + [entry for entry in self._epochs if entry > last]
+        self._epoch_table = reported + [entry for entry in self._epoch_table if entry > last]
 
-    def extend(self, position: Bookmark) -> None:
+    def record_entry(self, position: Bookmark) -> None:
         """Record the position and digest of the log's next entry."""
-        if not self._epochs or self._epochs[-1][0] != position.epoch:
-            record_epoch(self._epochs, position)
-        self.end = position
-        self._digests[position.sequence] = position.digest
-        if len(self._digests) > REMEMBERED_POSITIONS:
-            self._digests.popitem(last=False)
+        if not self._epoch_table or self._epoch_table[-1][0] != position.epoch:
+            record_epoch_start(self._epoch_table, position)
+        self.last_entry_position = position
+        self._digests_by_sequence[position.sequence] = position.digest
+        if len(self._digests_by_sequence) > MAX_KEPT_LOG_DIGESTS:
+            self._digests_by_sequence.popitem(last=False)
 
     def check_same_database(self, bookmark: Bookmark) -> None:
         """Raise `BookmarkError` if the bookmark belongs to another database."""
-        if bookmark.history != self.end.history:
+        if bookmark.history != self.last_entry_position.history:
             raise BookmarkError(str(bookmark), "belongs to another database")
 
-    def covers(self, bookmark: Bookmark) -> bool:
+    def reaches_position(self, bookmark: Bookmark) -> bool:
         """Return whether the log's last entry is at or after this bookmark, comparing by epoch and then by sequence."""
-        return (bookmark.epoch, bookmark.sequence) <= (self.end.epoch, self.end.sequence)
+        return (bookmark.epoch, bookmark.sequence) <= (
+            self.last_entry_position.epoch,
+            self.last_entry_position.sequence,
+        )
 
-    def check(self, bookmark: Bookmark) -> None:
+    def check_bookmark(self, bookmark: Bookmark) -> None:
         """Raise `BookmarkError` if the bookmark is known not to be in this log."""
         self.check_same_database(bookmark)
-        if not self.covers(bookmark) or not self._matches_digest_or_epoch(bookmark):
+        if not self.reaches_position(bookmark) or not self._matches_digest_or_epoch(bookmark):
             lost = "refers to a state that was lost when this database was rebuilt from cold storage"
             raise BookmarkError(
                 str(bookmark),
@@ -77,19 +80,19 @@ class LogHistory:
 
         If its digest is not kept, only epochs are compared.
         """
-        return self.covers(bookmark) and self._matches_digest_or_epoch(bookmark)
+        return self.reaches_position(bookmark) and self._matches_digest_or_epoch(bookmark)
 
     def has_digest_for(self, bookmark: Bookmark) -> bool:
         """Return whether this entry's digest is still kept, which makes the result of `contains` exact."""
-        return bookmark.sequence in self._digests
+        return bookmark.sequence in self._digests_by_sequence
 
-    def contradicts(self, committed: Bookmark) -> bool:
+    def contradicts_commit(self, committed: Bookmark) -> bool:
         """Return whether the log extends to this committed position but has another entry there. That is data loss.
 
         Entries that an operator gave up with `raylite recover` do not count.
         """
         return (
-            self.covers(committed)
+            self.reaches_position(committed)
             and not self._matches_digest_or_epoch(committed)
             and not self._was_lost_in_rebuild(committed)
         )
@@ -97,15 +100,15 @@ class LogHistory:
     def _was_lost_in_rebuild(self, bookmark: Bookmark) -> bool:
         """Return whether the entry was lost in a rebuild from cold storage, which leaves a gap in the epochs."""
         before = 0
-        for epoch, first in self._epochs:
-            is_recovery_gap = epoch - before >= RECOVERY_EPOCHS
+        for epoch, first in self._epoch_table:
+            is_recovery_gap = epoch - before >= RECOVERY_EPOCH_JUMP
             if is_recovery_gap and before <= bookmark.epoch < epoch and bookmark.sequence >= first:
                 return True
             before = epoch
         return False
 
     def _matches_digest_or_epoch(self, bookmark: Bookmark) -> bool:
-        digest = self._digests.get(bookmark.sequence)
+        digest = self._digests_by_sequence.get(bookmark.sequence)
         if digest is not None:
             return digest == bookmark.digest
         epoch = self._epoch_of(bookmark.sequence)
@@ -116,5 +119,5 @@ class LogHistory:
 
         That happens in a replica that has just started.
         """
-        index = bisect_right(self._epochs, sequence, key=lambda entry: entry[1])
-        return self._epochs[index - 1][0] if index else None
+        index = bisect_right(self._epoch_table, sequence, key=lambda entry: entry[1])
+        return self._epoch_table[index - 1][0] if index else None

@@ -14,20 +14,20 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt
-from raylite.policies.query import KEY_BYTES
+from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
 
 _OUTCOME_OVERHEAD_BYTES: Final = 220
 """The approximate memory overhead, in Python objects and a dictionary slot, of one idempotency key and its result."""
 
 
-def encode_outcomes(outcomes: Sequence[bytes]) -> bytes:
+def encode_keyed_outcomes(outcomes: Sequence[bytes]) -> bytes:
     """Encode the idempotency keys and results of a log entry's writes for its header. No writes give empty bytes."""
     return msgspec.msgpack.encode(outcomes) if outcomes else b""
 
 
 class _StoredKeys(msgspec.Struct, frozen=True, array_like=True):
-    floor: int
-    outcomes: list[tuple[int, bytes]]
+    evicted_through_sequence: int
+    keyed_outcomes: list[tuple[int, bytes]]
 
 
 class IdempotencyKeys:
@@ -43,17 +43,17 @@ class IdempotencyKeys:
         max_keys: int = limits.REMEMBERED_KEYS,
         max_bytes: int = limits.REMEMBERED_KEY_BYTES,
     ) -> None:
-        self.floor = floor
+        self.evicted_through_sequence = floor
         self._max_keys, self._max_bytes = max_keys, max_bytes
-        self._outcomes: dict[bytes, tuple[int, bytes]] = {}
-        self._bytes = 0
+        self._outcomes_by_key: dict[bytes, tuple[int, bytes]] = {}
+        self._outcome_bytes = 0
 
     @property
     def memory_bytes(self) -> int:
         """An estimate of the table's size in memory."""
-        return self._bytes + len(self._outcomes) * _OUTCOME_OVERHEAD_BYTES
+        return self._outcome_bytes + len(self._outcomes_by_key) * _OUTCOME_OVERHEAD_BYTES
 
-    def add(self, sequence: int, outcomes: bytes) -> None:
+    def add_encoded_outcomes(self, sequence: int, outcomes: bytes) -> None:
         """Add the idempotency keys and write results encoded in the next log entry's header, or raise `Corrupt`."""
         if not outcomes:
             return
@@ -63,46 +63,48 @@ class IdempotencyKeys:
             raise Corrupt(
                 "the idempotency keys of a log entry", f"sequence number {sequence}", str(error)
             ) from error
-        self.remember(sequence, found)
+        self.add_outcomes(sequence, found)
 
-    def remember(self, sequence: int, outcomes: Sequence[bytes]) -> None:
+    def add_outcomes(self, sequence: int, outcomes: Sequence[bytes]) -> None:
         """Add the decoded idempotency keys and write results of one log entry, and evict the oldest above the limits.
 
         Raises `Corrupt` if an item is too short to hold a key.
         """
         for keyed_outcome in outcomes:
-            if len(keyed_outcome) < KEY_BYTES:
+            if len(keyed_outcome) < IDEMPOTENCY_KEY_BYTES:
                 raise Corrupt(
                     "the idempotency keys of a log entry",
                     f"sequence number {sequence}",
                     f"a key's record is truncated to {len(keyed_outcome)} bytes",
                 )
-            _, before = self._outcomes.pop(keyed_outcome[:KEY_BYTES], (0, b""))
-            self._outcomes[keyed_outcome[:KEY_BYTES]] = sequence, keyed_outcome
-            self._bytes += len(keyed_outcome) - len(before)
-            while len(self._outcomes) > self._max_keys or self._bytes > self._max_bytes:
-                key = next(iter(self._outcomes))
-                self.floor, oldest = self._outcomes.pop(key)
-                self._bytes -= len(oldest)
+            _, before = self._outcomes_by_key.pop(keyed_outcome[:IDEMPOTENCY_KEY_BYTES], (0, b""))
+            self._outcomes_by_key[keyed_outcome[:IDEMPOTENCY_KEY_BYTES]] = sequence, keyed_outcome
+            self._outcome_bytes += len(keyed_outcome) - len(before)
+            while len(self._outcomes_by_key) > self._max_keys or self._outcome_bytes > self._max_bytes:
+                key = next(iter(self._outcomes_by_key))
+                self.evicted_through_sequence, oldest = self._outcomes_by_key.pop(key)
+                self._outcome_bytes -= len(oldest)
 
-    def outcome(self, key: bytes) -> bytes | None:
+    def find_outcome(self, key: bytes) -> bytes | None:
         """Return the encoded result of the write with this key, or None if the key is unknown."""
-        found = self._outcomes.get(key)
-        return found[1][KEY_BYTES:] if found else None
+        found = self._outcomes_by_key.get(key)
+        return found[1][IDEMPOTENCY_KEY_BYTES:] if found else None
 
     def may_have_evicted_since(self, since: int) -> bool:
         """Return whether a key of an entry after the sequence number `since` may have been evicted."""
-        return since < self.floor
+        return since < self.evicted_through_sequence
 
     def copy(self) -> IdempotencyKeys:
         """Return an independent copy of this table of idempotency keys."""
-        other = type(self)(self.floor, max_keys=self._max_keys, max_bytes=self._max_bytes)
-        other._outcomes, other._bytes = dict(self._outcomes), self._bytes
+        other = type(self)(self.evicted_through_sequence, max_keys=self._max_keys, max_bytes=self._max_bytes)
+        other._outcomes_by_key, other._outcome_bytes = dict(self._outcomes_by_key), self._outcome_bytes
         return other
 
     def encode(self) -> bytes:
         """Serialize the idempotency keys and their write results for storage on disk."""
-        return msgspec.msgpack.encode(_StoredKeys(self.floor, list(self._outcomes.values())))
+        return msgspec.msgpack.encode(
+            _StoredKeys(self.evicted_through_sequence, list(self._outcomes_by_key.values()))
+        )
 
     @classmethod
     def decode(cls, encoded: bytes, sequence: int) -> IdempotencyKeys:
@@ -121,24 +123,26 @@ class IdempotencyKeys:
                 f"the data cannot be decoded: {error}",
             ) from error
         _check_stored_keys(stored, sequence)
-        keys = cls(stored.floor)
-        for at, keyed_outcome in stored.outcomes:
-            keys.remember(at, (keyed_outcome,))
+        keys = cls(stored.evicted_through_sequence)
+        for at, keyed_outcome in stored.keyed_outcomes:
+            keys.add_outcomes(at, (keyed_outcome,))
         return keys
 
 
 def _check_stored_keys(stored: _StoredKeys, sequence: int) -> None:
     """Raise `Corrupt` unless the keys are unique and their sequence numbers ascend within `floor..sequence`."""
-    sequences = [stored.floor, *(at for at, _ in stored.outcomes)]
+    sequences = [stored.evicted_through_sequence, *(at for at, _ in stored.keyed_outcomes)]
     ascending = all(before <= after for before, after in pairwise(sequences))
-    if not ascending or stored.floor < 0 or sequences[-1] > sequence:
+    if not ascending or stored.evicted_through_sequence < 0 or sequences[-1] > sequence:
         raise Corrupt(
             "the stored idempotency keys", f"sequence number {sequence}", "the records are not in order"
         )
     keys = {
-        keyed_outcome[:KEY_BYTES] for _, keyed_outcome in stored.outcomes if len(keyed_outcome) >= KEY_BYTES
+        keyed_outcome[:IDEMPOTENCY_KEY_BYTES]
+        for _, keyed_outcome in stored.keyed_outcomes
+        if len(keyed_outcome) >= IDEMPOTENCY_KEY_BYTES
     }
-    if len(keys) < len(stored.outcomes):
+    if len(keys) < len(stored.keyed_outcomes):
         raise Corrupt(
             "the stored idempotency keys",
             f"sequence number {sequence}",

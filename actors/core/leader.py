@@ -38,55 +38,59 @@ class MembershipChange:
     """Tracks a joint-consensus membership change: new followers catch up, then its entry is written and committed.
 
     Attributes:
-        target: The new member set, while its new followers are catching up.
+        target_members: The new member set, while its new followers are catching up.
         _proposed_members: The membership whose entry has been requested but not yet written.
         _uncommitted_entry_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is
             committed.
         _awaits_first_commit: Nothing is committed in this epoch yet, so the only copy of the adopted log may be on a
             follower that is no longer a member.
-        _has_entry_in_epoch: A MEMBERS entry has been written in this epoch.
+        _has_members_entry_in_epoch: A MEMBERS entry has been written in this epoch.
     """
 
     def __init__(self, voters: Voters, commit_index: CommitIndex) -> None:
         self._voters, self._commit_index = voters, commit_index
-        self.target: tuple[Member, ...] = ()
+        self.target_members: tuple[Member, ...] = ()
         self._proposed_members: Members | None = None
         self._uncommitted_entry_ordinal = 0
         self._awaits_first_commit = True
-        self._has_entry_in_epoch = False
+        self._has_members_entry_in_epoch = False
 
     @property
     def pending_replacement(self) -> tuple[Member, Member] | None:
         """The member to be replaced and its replacement, while the replacement is catching up. Otherwise None."""
-        pairs = zip(self._voters.members.current, self.target, strict=False)
+        pairs = zip(self._voters.members.current, self.target_members, strict=False)
         return next((pair for pair in pairs if pair[0] != pair[1]), None)
 
     @property
     def in_progress(self) -> bool:
         """Whether a membership change may be unfinished or uncommitted, including one from an earlier leader."""
-        changes = self.target or self._proposed_members or self._voters.members.following
+        changes = self.target_members or self._proposed_members or self._voters.members.incoming
         return bool(changes or self._uncommitted_entry_ordinal or self._awaits_first_commit)
 
-    def change(self, following: tuple[Member, ...], now: float) -> list[ProposeMembers]:
+    def start(self, following: tuple[Member, ...], now: float) -> list[ProposeMembers]:
         """Start a change to the member set `following`. New followers must first store every committed entry.
 
         Nothing happens while another change is in the log. A change that still waits for its new followers is
         superseded by this one, or cancelled if `following` equals the current members.
         """
-        is_in_log = self._voters.members.following or self._proposed_members is not None
+        is_in_log = self._voters.members.incoming or self._proposed_members is not None
         if is_in_log or not self._commit_index.has_committed_in_epoch:
             return []
-        self.target = following if following != self._voters.members.current else ()
+        self.target_members = following if following != self._voters.members.current else ()
         self._voters.drop_former_members(following)
-        self._voters.add(following, now)
+        self._voters.add_followers(following, now)
         return self.propose_if_caught_up()
 
     def propose_if_caught_up(self) -> list[ProposeMembers]:
         """Propose the joint membership if every new follower has stored all committed entries."""
-        if not self.target or self._proposed_members is not None or not self._are_newcomers_caught_up():
+        if (
+            not self.target_members
+            or self._proposed_members is not None
+            or not self._are_new_followers_caught_up()
+        ):
             return []
-        target, self.target = self.target, ()
-        return self._propose(Members(self._voters.members.current, target))
+        target, self.target_members = self.target_members, ()
+        return self._propose_members(Members(self._voters.members.current, target))
 
     def propose_current_members(self) -> list[ProposeMembers]:
         """Propose the current membership again, for a member that missed its bootstrap and so knows no members.
@@ -94,41 +98,43 @@ class MembershipChange:
         One such entry per epoch is enough, because it reaches every follower.
         """
         if (
-            self._has_entry_in_epoch
+            self._has_members_entry_in_epoch
             or self._proposed_members is not None
             or not self._commit_index.has_committed_in_epoch
         ):
             return []
-        return self._propose(self._voters.members)
+        return self._propose_members(self._voters.members)
 
-    def written(self, members: Members, ordinal: int, now: float) -> None:
+    def on_entry_appended(self, members: Members, ordinal: int, now: float) -> None:
         """Switch to `members`, because their membership entry was appended to the log. The entry ends at `ordinal`."""
-        self._has_entry_in_epoch = True
+        self._has_members_entry_in_epoch = True
         self._proposed_members, self._uncommitted_entry_ordinal = None, ordinal
         self._voters.set_members(members, now)
 
-    def committed(self) -> list[ProposeMembers]:
+    def on_commit_advanced(self) -> list[ProposeMembers]:
         """Take the next step of the change, if any, after the commit index has advanced."""
-        following = self._voters.members.following
-        if self._uncommitted_entry_ordinal > self._commit_index.ordinal:
+        following = self._voters.members.incoming
+        if self._uncommitted_entry_ordinal > self._commit_index.committed_ordinal:
             return []
-        if not (self._uncommitted_entry_ordinal or self.target or following or self._awaits_first_commit):
+        if not (
+            self._uncommitted_entry_ordinal or self.target_members or following or self._awaits_first_commit
+        ):
             return []
         self._uncommitted_entry_ordinal, self._awaits_first_commit = 0, False
         if following:
-            return self._propose(Members(following)) if self._proposed_members is None else []
-        self._voters.drop_former_members(self.target)
+            return self._propose_members(Members(following)) if self._proposed_members is None else []
+        self._voters.drop_former_members(self.target_members)
         return self.propose_if_caught_up()
 
-    def _are_newcomers_caught_up(self) -> bool:
+    def _are_new_followers_caught_up(self) -> bool:
         current = self._voters.members.current
-        newcomers = [member for member in self.target if member not in current]
-        committed = self._commit_index.ordinal
-        return self.target != current and all(
+        newcomers = [member for member in self.target_members if member not in current]
+        committed = self._commit_index.committed_ordinal
+        return self.target_members != current and all(
             self._voters.acked_ordinal(one) >= committed for one in newcomers
         )
 
-    def _propose(self, members: Members) -> list[ProposeMembers]:
+    def _propose_members(self, members: Members) -> list[ProposeMembers]:
         self._proposed_members = members
         return [ProposeMembers(members)]
 
@@ -164,29 +170,29 @@ class Leader:
         voters: The peers that count towards a quorum.
         commit_index: How far the log is committed.
         has_follower_low_on_space: A follower has reported low disk space, and has not yet reported free space again.
-        clock_us: The offset from this process's monotonic clock to Unix time, in microseconds. None means that the
-            local wall clock is used.
+        clock_offset_us: The offset from this process's monotonic clock to Unix time, in microseconds. None means that
+            the local wall clock is used.
     """
 
     def __init__(
         self, database: str, adopted: AdoptedLog, now: float, bounds: FlowLimits = DEFAULT_FLOW_LIMITS
     ) -> None:
         self.database, self.epoch = database, adopted.epoch
-        self.clock_us, self._clock_is_exact = adopted.clock_us, False
+        self.clock_offset_us, self._is_clock_offset_exact = adopted.clock_offset_us, False
         self.is_fenced = self.has_follower_low_on_space = False
-        self.window = ChunkWindow(adopted.tail)
+        self.chunk_window = ChunkWindow(adopted.tail)
         self.peers: dict[str, PeerProgress] = {}
         self.voters = self._make_voters(adopted.members, now)
         # The adopted log may exist only on its source, and end with the entry that removes that follower.
-        self.voters.add((adopted.source,), now)
-        self.commit_index = CommitIndex(self.window, self.voters, adopted.committed, now)
+        self.voters.add_followers((adopted.source,), now)
+        self.commit_index = CommitIndex(self.chunk_window, self.voters, adopted.committed, now)
         self._membership_change = self._make_membership_change()
         self._flow_limits = bounds
-        self._sender = self._make_sender()
-        self._catch_up = self._make_catch_up()
+        self._append_sender = self._make_append_sender()
+        self._peer_catch_up = self._make_catch_up()
 
     def _make_voters(self, members: Members, now: float) -> Voters:
-        return Voters(members, self.peers, self.window, now)
+        return Voters(members, self.peers, self.chunk_window, now)
 
     def _make_replica_peer(self, replica: str, committed: Bookmark, now: float) -> PeerProgress:
         return PeerProgress(replica, None, committed, now)
@@ -194,11 +200,11 @@ class Leader:
     def _make_membership_change(self) -> MembershipChange:
         return MembershipChange(self.voters, self.commit_index)
 
-    def _make_sender(self) -> AppendSender:
-        return AppendSender(self.window, self.commit_index, self._flow_limits)
+    def _make_append_sender(self) -> AppendSender:
+        return AppendSender(self.chunk_window, self.commit_index, self._flow_limits)
 
     def _make_catch_up(self) -> PeerCatchUp:
-        return PeerCatchUp(self.window, self.peers, self.commit_index, self._sender)
+        return PeerCatchUp(self.chunk_window, self.peers, self.commit_index, self._append_sender)
 
     # State
 
@@ -213,11 +219,11 @@ class Leader:
         return self._membership_change.in_progress
 
     @property
-    def pending_replacement(self) -> tuple[Member, Member] | None:
+    def pending_member_replacement(self) -> tuple[Member, Member] | None:
         """The member to be replaced and its replacement, while the replacement is catching up. Otherwise None."""
         return self._membership_change.pending_replacement
 
-    def is_progressing(self, newcomer: Member, now: float) -> bool:
+    def is_new_follower_progressing(self, newcomer: Member, now: float) -> bool:
         """Return whether a new follower is responsive and accepts appends."""
         peer = self.peers[follower_peer_id(newcomer)]
         return peer.is_responsive(now) and not (peer.is_disk_full or peer.has_no_log)
@@ -228,36 +234,43 @@ class Leader:
         return self.is_changing_members or any(one.has_no_log for one in self.peers.values())
 
     @property
-    def conflicts(self) -> dict[Member, Bookmark]:
+    def conflicting_commits(self) -> dict[Member, Bookmark]:
         """The followers that hold committed entries which this log lacks, with their commit positions."""
-        return {one.member: one.conflict for one in self.peers.values() if one.member and one.conflict}
+        return {
+            one.member: one.conflicting_commit_position
+            for one in self.peers.values()
+            if one.member and one.conflicting_commit_position
+        }
 
     @property
-    def committed(self) -> Bookmark:
+    def commit_position(self) -> Bookmark:
         """The position of the newest committed entry."""
         return self.commit_index.position
 
     @property
-    def matching_followers(self) -> list[Member]:
+    def followers_with_matching_log(self) -> list[Member]:
         """The followers whose logs match this leader's at least up to the start of its in-memory window of chunks."""
-        return self.voters.followers_acked_through(self.window.first)
+        return self.voters.followers_acked_through(self.chunk_window.first_ordinal)
 
     def is_adopted_log_unavailable(self, now: float) -> bool:
         """Return whether the log that the takeover adopted cannot be read from any follower.
 
         That is the case if a quorum reports that it lacks that log, and no responsive follower has it.
         """
-        there = [peer for peer in self.peers.values() if peer.member is not None and peer.connected]
+        there = [peer for peer in self.peers.values() if peer.member is not None and peer.is_connected]
         without = [peer.member for peer in there if peer.member and peer.state is PeerState.CATCHING_UP]
-        has_log = any(peer.acked_ordinal >= self.window.first and peer.is_responsive(now) for peer in there)
+        has_log = any(
+            peer.acked_ordinal >= self.chunk_window.first_ordinal and peer.is_responsive(now)
+            for peer in there
+        )
         return not has_log and is_quorum(self.members, without)
 
-    def has_committed(self, position: Bookmark, matched: Bookmark) -> bool:
-        """Return whether a position read from one of the `matching_followers` is in a committed entry.
+    def is_position_committed(self, position: Bookmark, matched: Bookmark) -> bool:
+        """Return whether a position read from one of the `followers_with_matching_log` is in a committed entry.
 
-        `matched` is where the leader's in-memory window started when `matching_followers` was evaluated.
+        `matched` is where the leader's in-memory window started when `followers_with_matching_log` was evaluated.
         """
-        return position.sequence <= self.committed.sequence and self._catch_up.is_in_leader_log(
+        return position.sequence <= self.commit_position.sequence and self._peer_catch_up.is_in_leader_log(
             position, matched
         )
 
@@ -270,35 +283,41 @@ class Leader:
     def propose(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
         """Append new chunks of this epoch to the log and replicate them. They must follow the last proposed chunk."""
         for chunk in chunks:
-            self.window.add(chunk)
-            if chunk.members is not None and chunk.last:
-                self._membership_change.written(chunk.members, self.window.end, now)
-        return [ship for peer in self.peers.values() for ship in self._sender.send_pending(peer, now)]
+            self.chunk_window.add(chunk)
+            if chunk.new_members is not None and chunk.is_last_in_entry:
+                self._membership_change.on_entry_appended(
+                    chunk.new_members, self.chunk_window.end_ordinal, now
+                )
+        return [
+            ship
+            for peer in self.peers.values()
+            for ship in self._append_sender.send_pending_chunks(peer, now)
+        ]
 
     def change_members(self, following: tuple[Member, ...], now: float) -> Sequence[Effect]:
         """Start a membership change to the member set `following`.
 
         Does nothing while another change is in the log, or before this epoch's first commit.
         """
-        return self._membership_change.change(following, now)
+        return self._membership_change.start(following, now)
 
-    def connected(self, peer_id: str, now: float) -> list[Effect]:
+    def on_follower_connected(self, peer_id: str, now: float) -> list[Effect]:
         """Handle a new connection to a follower by probing where its log ends."""
         peer = self.peers.get(peer_id)
-        return [] if peer is None else [self._sender.send_probe(peer, now)]
+        return [] if peer is None else [self._append_sender.send_probe(peer, now)]
 
-    def follow(self, replica: str, committed: Bookmark, now: float) -> Sequence[Effect]:
+    def add_replica(self, replica: str, committed: Bookmark, now: float) -> Sequence[Effect]:
         """Start replicating to a newly connected replica that has the log up to `committed`."""
         peer = self.peers[replica] = self._make_replica_peer(replica, committed, now)
-        ordinal = self.window.find(committed)
+        ordinal = self.chunk_window.ordinal_after(committed)
         if ordinal is not None:
             peer.stream_from(ordinal, committed)
-            return self._sender.send_pending_or_heartbeat(peer, now)
-        if committed.sequence >= self.window.start.sequence:
-            return self._diverge(peer)
-        return self._catch_up.begin(peer, committed, now)
+            return self._append_sender.send_pending_or_heartbeat(peer, now)
+        if committed.sequence >= self.chunk_window.start_position.sequence:
+            return self._drop_diverged_replica(peer)
+        return self._peer_catch_up.start_fetch(peer, committed, now)
 
-    def lost(self, peer_id: str) -> None:
+    def on_peer_disconnected(self, peer_id: str) -> None:
         """Handle a lost connection. A replica is forgotten, but a follower stays a member."""
         peer = self.peers.get(peer_id)
         if peer is None:
@@ -311,7 +330,7 @@ class Leader:
         """Stop replicating to a follower that has a committed entry which this log lacks, to preserve its log."""
         peer = self.peers[peer_id]
         peer.record_reply(now)
-        peer.isolate(committed)
+        peer.stop_replication_for_conflict(committed)
 
     def on_chunks_unavailable(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
         """Handle a send that failed because the primary no longer has the chunks' data. Fetch them from a follower.
@@ -321,22 +340,22 @@ class Leader:
         peer = self.peers.get(peer_id)
         if peer is None:
             return []
-        if first < self.window.first:
-            return [self._sender.send_probe(peer, now)]
-        return self._catch_up.begin(peer, self.window.position(first), now)
+        if first < self.chunk_window.first_ordinal:
+            return [self._append_sender.send_probe(peer, now)]
+        return self._peer_catch_up.start_fetch(peer, self.chunk_window.position_before(first), now)
 
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats, and retry overdue probes and fetches. Call this at least ten times per lease."""
         self._update_clock_offset(now)
-        self.has_follower_low_on_space = any(peer.has_low_space for peer in self.peers.values())
+        self.has_follower_low_on_space = any(peer.has_low_disk_space for peer in self.peers.values())
         effects: list[Effect] = []
         for peer in self.peers.values():
             if peer.is_reply_overdue(now):
-                effects.append(self._sender.send_probe(peer, now))
+                effects.append(self._append_sender.send_probe(peer, now))
             elif self._is_heartbeat_due(peer, now):
-                effects.append(self._sender.heartbeat(peer, now))
-            elif peer.should_retry_fetch() and peer.position is not None:
-                effects += self._catch_up.begin(peer, peer.position, now)
+                effects.append(self._append_sender.send_heartbeat(peer, now))
+            elif peer.should_retry_fetch() and peer.catch_up_position is not None:
+                effects += self._peer_catch_up.start_fetch(peer, peer.catch_up_position, now)
         return effects
 
     def _is_heartbeat_due(self, peer: PeerProgress, now: float) -> bool:
@@ -349,30 +368,33 @@ class Leader:
         booted. Append replies give a more exact offset than promises do, so the first offset from them is always
         adopted.
         """
-        middle = self.voters.clock_us(now)
-        if middle is None or self.clock_us is None:
+        middle = self.voters.median_clock_offset_us(now)
+        if middle is None or self.clock_offset_us is None:
             return
-        if not self._clock_is_exact or abs(middle - self.clock_us) > FOLLOWER_CLOCK_SKEW_SECONDS * 1e6:
-            self.clock_us, self._clock_is_exact = middle, True
+        if (
+            not self._is_clock_offset_exact
+            or abs(middle - self.clock_offset_us) > FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
+        ):
+            self.clock_offset_us, self._is_clock_offset_exact = middle, True
 
     # Replies
 
-    def received(self, peer_id: str, reply: m.FromFollower, now: float) -> Sequence[Effect]:
+    def on_reply(self, peer_id: str, reply: m.FollowerReply, now: float) -> Sequence[Effect]:
         """Handle a peer's reply to an append or a rebase, and return the effects."""
         peer = self.peers.get(peer_id)
         if peer is None or self.is_fenced:
             return []
         match reply:
-            case m.Appended() if reply.epoch == self.epoch and peer.conflict is None:
+            case m.Appended() if reply.epoch == self.epoch and peer.conflicting_commit_position is None:
                 return self._on_appended(peer, reply, now)
             case m.LogMismatch() if reply.epoch == self.epoch:
                 return self._on_log_mismatch(peer, reply, now)
             case m.Rebased() if reply.epoch == self.epoch:
-                return self._catch_up.on_rebased(peer, reply, now)
+                return self._peer_catch_up.on_rebased(peer, reply, now)
             case m.DiskFull() if reply.epoch == self.epoch:
                 return self._on_disk_full(peer, reply, now)
             case m.NoSuchLog():
-                peer.has_no_log, peer.conflict = True, None
+                peer.has_no_log, peer.conflicting_commit_position = True, None
                 return []
             case m.StaleEpoch() if reply.epoch > self.epoch:
                 self.is_fenced = True
@@ -380,17 +402,17 @@ class Leader:
             case _:
                 return []
 
-    def fetched(
-        self, peer_id: str, reply: m.FromFollower, chunks: Sequence[Chunk], now: float
+    def on_fetch_reply(
+        self, peer_id: str, reply: m.FollowerReply, chunks: Sequence[Chunk], now: float
     ) -> Sequence[Effect]:
         """Handle a follower's reply to `FetchChunks`. `chunks` is the metadata of `reply.chunks`."""
         peer = self.peers.get(peer_id)
-        if peer is None or peer.state is not PeerState.CATCHING_UP or peer.position is None:
+        if peer is None or peer.state is not PeerState.CATCHING_UP or peer.catch_up_position is None:
             return []
         match reply:
-            case m.Chunks() if reply.after == peer.position:
-                return self._catch_up.forward(peer, reply, chunks, now)
-            case m.PositionNotFound() if reply.after == peer.position:
+            case m.Chunks() if reply.after == peer.catch_up_position:
+                return self._peer_catch_up.forward_chunks(peer, reply, chunks, now)
+            case m.PositionNotFound() if reply.after == peer.catch_up_position:
                 return self._on_position_not_found(peer, reply, now)
             case m.Chunks() | m.PositionNotFound():  # the reply to an earlier fetch
                 return []
@@ -407,33 +429,33 @@ class Leader:
         log may end in the middle of the base entry itself.
         """
         lags = reply.after.sequence <= reply.base.sequence and reply.after != reply.base
-        compacted = lags and self._catch_up.is_in_leader_log(reply.base, peer.source_matched_position)
+        compacted = lags and self._peer_catch_up.is_in_leader_log(reply.base, peer.window_start_at_fetch)
         if peer.member is None and (compacted or self._is_outside_window(reply.after)):
-            return self._diverge(peer)
+            return self._drop_diverged_replica(peer)
         if peer.member is not None and compacted and reply.start is not None:
-            return self._catch_up.rebase(peer, reply.start, now)
+            return self._peer_catch_up.send_rebase(peer, reply.start, now)
         peer.record_failed_fetch()
         return []
 
     def _on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> Sequence[Effect]:
         peer.record_ack(
-            reply.number, now, leased=reply.leased, has_space=reply.has_space, wall_us=reply.wall_us
+            reply.number, now, leased=reply.leased, has_space=reply.has_space, wall_us=reply.wall_clock_us
         )
         self.has_follower_low_on_space = self.has_follower_low_on_space or not reply.has_space
-        ordinal = self.window.find(reply.position)
+        ordinal = self.chunk_window.ordinal_after(reply.position)
         if ordinal is None:
-            peer.acked_before_window = reply.position
-            return self._catch_up.on_appended(peer, reply, now)
+            peer.acked_position_before_window = reply.position
+            return self._peer_catch_up.on_appended(peer, reply, now)
         peer.acked_ordinal = max(peer.acked_ordinal, ordinal)
-        if peer.state is not PeerState.STREAMING and peer.is_sent_since_probe(reply.number):
+        if peer.state is not PeerState.STREAMING and peer.was_sent_since_probe(reply.number):
             peer.stream_from(ordinal, reply.position)
         effects: list[Effect] = []
-        if peer.member is not None and ordinal > self.commit_index.ordinal:
+        if peer.member is not None and ordinal > self.commit_index.committed_ordinal:
             effects += self._advance_commit(now)
-        effects += self._sender.send_pending(peer, now)
+        effects += self._append_sender.send_pending_chunks(peer, now)
         if not reply.bootstrapped and peer.member in self.members.all_members:
             effects += self._membership_change.propose_current_members()
-        if self._membership_change.target:
+        if self._membership_change.target_members:
             effects += self._membership_change.propose_if_caught_up()
         return effects
 
@@ -442,28 +464,31 @@ class Leader:
         if not self.commit_index.advance(now):
             return []
         effects: list[Effect] = [Committed(self.commit_index.position)]
-        if self.window.size > self._flow_limits.window_bytes:
-            self.window.shrink(self._flow_limits.window_bytes, self.commit_index.ordinal)
-            effects += self._catch_up.begin_for_lagging_peers(now)
+        if self.chunk_window.size_bytes > self._flow_limits.window_bytes:
+            self.chunk_window.shrink(self._flow_limits.window_bytes, self.commit_index.committed_ordinal)
+            effects += self._peer_catch_up.start_fetches_for_lagging_peers(now)
         for peer in self.peers.values():
             if peer.member is None and peer.state is PeerState.STREAMING:
-                effects += self._sender.send_pending_or_heartbeat(peer, now)
-        return [*effects, *self._membership_change.committed()]
+                effects += self._append_sender.send_pending_or_heartbeat(peer, now)
+        return [*effects, *self._membership_change.on_commit_advanced()]
 
     def _on_log_mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:
-        if not peer.is_sent_since_probe(reply.number):
+        if not peer.was_sent_since_probe(reply.number):
             return []
         peer.record_reply(now)
-        peer.conflict = None
+        peer.conflicting_commit_position = None
         for position in (reply.tail, reply.committed):
-            ordinal = self.window.find(position)
+            ordinal = self.chunk_window.ordinal_after(position)
             if ordinal is not None:
                 peer.stream_from(ordinal, position)
-                return self._sender.send_pending(peer, now)
+                return self._append_sender.send_pending_chunks(peer, now)
         # Resume after chunks that were acknowledged late. Otherwise a large entry on a slow link would never complete.
-        reached, peer.acked_before_window = peer.acked_before_window or reply.committed, None
+        reached, peer.acked_position_before_window = (
+            peer.acked_position_before_window or reply.committed,
+            None,
+        )
         after = max(reply.committed, reached, key=lambda position: position.sequence)
-        return self._catch_up.begin(peer, after, now)
+        return self._peer_catch_up.start_fetch(peer, after, now)
 
     def _on_disk_full(self, peer: PeerProgress, reply: m.DiskFull, now: float) -> Sequence[Effect]:
         """Handle a peer's full disk: probe its log once, then send only heartbeats until it reports free space."""
@@ -471,17 +496,17 @@ class Leader:
         self.has_follower_low_on_space = True
         if (
             peer.state is PeerState.CATCHING_UP
-            and peer.position is not None
-            and peer.is_sent_since_probe(reply.number)
+            and peer.catch_up_position is not None
+            and peer.was_sent_since_probe(reply.number)
         ):
-            return self._catch_up.begin(peer, peer.position, now)
-        if peer.state is PeerState.STREAMING and peer.is_sent_since_probe(reply.number):
-            return [self._sender.send_probe(peer, now)]
+            return self._peer_catch_up.start_fetch(peer, peer.catch_up_position, now)
+        if peer.state is PeerState.STREAMING and peer.was_sent_since_probe(reply.number):
+            return [self._append_sender.send_probe(peer, now)]
         return []
 
     def _is_outside_window(self, position: Bookmark) -> bool:
-        return self.window.find(position) is None
+        return self.chunk_window.ordinal_after(position) is None
 
-    def _diverge(self, peer: PeerProgress) -> list[Effect]:
+    def _drop_diverged_replica(self, peer: PeerProgress) -> list[Effect]:
         del self.peers[peer.id]
         return [SendDiverged(peer.id)]

@@ -20,19 +20,19 @@ class StoreChunk(msgspec.Struct, frozen=True):
     encoded: bytes
 
 
-class StorePromise(msgspec.Struct, frozen=True):
+class StorePromisedEpoch(msgspec.Struct, frozen=True):
     """An effect: record in the journal the follower's promise to reject all epochs below `epoch`."""
 
     epoch: int
 
 
-class StoreTruncate(msgspec.Struct, frozen=True):
+class StoreLogTruncation(msgspec.Struct, frozen=True):
     """An effect: record in the journal that the log is truncated after `position`."""
 
     position: Bookmark
 
 
-class StoreCommitted(msgspec.Struct, frozen=True):
+class StoreCommitPosition(msgspec.Struct, frozen=True):
     """An effect: record the commit position in the journal.
 
     It needs no fsync, as an older position is still correct.
@@ -41,13 +41,13 @@ class StoreCommitted(msgspec.Struct, frozen=True):
     committed: Bookmark
 
 
-class StoreBootstrap(msgspec.Struct, frozen=True):
+class StoreInitialMembers(msgspec.Struct, frozen=True):
     """Record the log's initial membership."""
 
     members: Members
 
 
-class StoreBase(msgspec.Struct, frozen=True):
+class StoreLogBase(msgspec.Struct, frozen=True):
     """An effect: record in the journal that the log now starts after the entry `base`.
 
     Later entries are kept only if the log contains that entry.
@@ -56,21 +56,21 @@ class StoreBase(msgspec.Struct, frozen=True):
     base: LogBase
 
 
-class StoreDiscarded(msgspec.Struct, frozen=True):
+class StoreLogDiscarded(msgspec.Struct, frozen=True):
     """Record that the log was corrupt and has been discarded."""
 
 
-class StoreDropped(msgspec.Struct, frozen=True):
+class StoreDatabaseDeleted(msgspec.Struct, frozen=True):
     """Record that the database is deleted. The follower discards its log and never joins it again."""
 
 
-Store = (
+StoreEffect = (
     StoreChunk
-    | StorePromise
-    | StoreTruncate
-    | StoreCommitted
-    | StoreBootstrap
-    | StoreBase
-    | StoreDiscarded
-    | StoreDropped
+    | StorePromisedEpoch
+    | StoreLogTruncation
+    | StoreCommitPosition
+    | StoreInitialMembers
+    | StoreLogBase
+    | StoreLogDiscarded
+    | StoreDatabaseDeleted
 )

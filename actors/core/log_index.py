@@ -13,10 +13,10 @@ from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
 
 
-def record_epoch(epochs: list[tuple[int, int]], position: Bookmark) -> None:
+def record_epoch_start(epochs: list[tuple[int, int]], position: Bookmark) -> None:
     """Add `position` to the epoch table as the first entry of a new epoch. Evict the oldest epochs above the limit."""
     epochs.append((position.epoch, position.sequence))
-    del epochs[: -limits.REMEMBERED_EPOCHS]
+    del epochs[: -limits.MAX_EPOCH_TABLE_ENTRIES]
 
 
 class RecordLocation(msgspec.Struct, frozen=True, gc=False):
@@ -24,15 +24,15 @@ class RecordLocation(msgspec.Struct, frozen=True, gc=False):
 
     segment: int
     offset: int
-    size: int
+    size_bytes: int
 
 
 class LogIndex:
     """The in-memory metadata of a log's consecutive chunks after position `base`.
 
-    Only the last entry can be incomplete, and `tail` excludes it. Only the last entry can be incomplete, and `tail`
-    excludes it. The arguments `members`, `epochs` and `base_us` describe the log up to the base (see `LogBase`). The
-    caller that stores the chunks fills in `record_locations`.
+    Only the last entry can be incomplete, and `last_entry_position` excludes it. Only the last entry can be incomplete,
+    and `last_entry_position` excludes it. The arguments `members`, `epochs` and `base_us` describe the log up to the
+    base (see `LogBase`). The caller that stores the chunks fills in `record_locations`.
     """
 
     def __init__(
@@ -44,30 +44,30 @@ class LogIndex:
         epochs: Iterable[tuple[int, int]] = (),
         base_us: int = 0,
     ) -> None:
-        self.base, self._base_timestamp_us = base, base_us
+        self.base_position, self._base_timestamp_us = base, base_us
         self.chunks: list[Chunk] = []
         self.record_locations: list[RecordLocation] = []
         self._complete_chunk_count = self._compacted_chunk_count = 0
         self._chunk_counts_by_digest: dict[bytes, int] = {base.digest: 0}
         self._membership_history: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
-        self.epochs: list[tuple[int, int]] = list(epochs)
+        self.epoch_table: list[tuple[int, int]] = list(epochs)
         for chunk in chunks:
             self.append(chunk)
 
     @classmethod
     def starting_after(cls, base: LogBase, chunks: Iterable[Chunk] = ()) -> LogIndex:
         """Return the index of a log that starts after `base`."""
-        return cls(base.position, base.members, chunks, epochs=base.epochs, base_us=base.time_us)
+        return cls(base.position, base.members, chunks, epochs=base.epoch_table, base_us=base.time_us)
 
     @property
-    def tail(self) -> Bookmark:
+    def last_entry_position(self) -> Bookmark:
         """The position of the last complete entry, or `base` if there is none."""
-        return self.position(self._complete_chunk_count)
+        return self.position_after_chunks(self._complete_chunk_count)
 
     @property
     def tail_timestamp_us(self) -> int:
-        """The timestamp of the entry at `tail`, or 0 if the log has never had an entry."""
-        return self._time_us(self._complete_chunk_count)
+        """The timestamp of the entry at `last_entry_position`, or 0 if the log has never had an entry."""
+        return self._timestamp_us_after_chunks(self._complete_chunk_count)
 
     @property
     def members(self) -> Members | None:
@@ -77,22 +77,22 @@ class LogIndex:
         """
         return self._membership_history[-1][1] if self._membership_history else None
 
-    def bootstrap(self, members: Members) -> None:
+    def set_initial_members(self, members: Members) -> None:
         """Set the initial membership. Chunks that arrived earlier are kept."""
         self._membership_history.insert(0, (-1, members))
 
-    def position(self, count: int) -> Bookmark:
+    def position_after_chunks(self, count: int) -> Bookmark:
         """Return the position after the first `count` chunks."""
-        return self.chunks[count - 1].position if count else self.base
+        return self.chunks[count - 1].position if count else self.base_position
 
-    def find(self, position: Bookmark) -> int | None:
+    def count_chunks_through(self, position: Bookmark) -> int | None:
         """Return the number of chunks up to and including `position`, or None if it is not in this index."""
         end = self._chunk_counts_by_digest.get(position.digest)
         return None if end is None else end - self._compacted_chunk_count
 
-    def round_down_to_entry(self, count: int) -> int:
+    def round_down_to_entry_end(self, count: int) -> int:
         """Round a number of chunks down to the end of a complete entry."""
-        while count and not self.chunks[count - 1].last:
+        while count and not self.chunks[count - 1].is_last_in_entry:
             count -= 1
         return count
 
@@ -101,12 +101,12 @@ class LogIndex:
 
         The chunks must end with a complete entry. Returns None if the log has no membership at that point.
         """
-        position = self.position(count)
+        position = self.position_after_chunks(count)
         members = next((one for end, one in reversed(self._membership_history) if end < count), None)
         if members is None:
             return None
-        epochs = tuple(epoch for epoch in self.epochs if epoch[1] <= position.sequence)
-        return LogBase(position, members, epochs, self._time_us(count))
+        epochs = tuple(epoch for epoch in self.epoch_table if epoch[1] <= position.sequence)
+        return LogBase(position, members, epochs, self._timestamp_us_after_chunks(count))
 
     @property
     def base_with_earliest_members(self) -> LogBase | None:
@@ -115,45 +115,49 @@ class LogIndex:
         An unknown initial membership is replaced by the first in the log.
         """
         return self.base_after_chunks(0) or (
-            LogBase(self.base, self._membership_history[0][1]) if self._membership_history else None
+            LogBase(self.base_position, self._membership_history[0][1]) if self._membership_history else None
         )
 
-    def _time_us(self, count: int) -> int:
+    def _timestamp_us_after_chunks(self, count: int) -> int:
         return self.chunks[count - 1].time_us if count else self._base_timestamp_us
 
     def append(self, chunk: Chunk) -> None:
         """Append a chunk to the index. Raise `Corrupt` if it cannot follow the last chunk."""
         position, last = chunk.position, self.chunks[-1] if self.chunks else None
-        end = last.position if last else self.base
-        if last is None or last.last:  # the chunk must start the next entry
-            fits = chunk.number == 0 and position.sequence == end.sequence + 1 and position.epoch >= end.epoch
+        end = last.position if last else self.base_position
+        if last is None or last.is_last_in_entry:  # the chunk must start the next entry
+            fits = (
+                chunk.index_in_entry == 0
+                and position.sequence == end.sequence + 1
+                and position.epoch >= end.epoch
+            )
         else:  # the chunk must continue the incomplete entry
             same_entry = position.sequence == end.sequence and position.epoch == end.epoch
-            fits = same_entry and chunk.number == last.number + 1
-        if not fits or (chunk.kind is EntryKind.MEMBERS) != (chunk.members is not None):
+            fits = same_entry and chunk.index_in_entry == last.index_in_entry + 1
+        if not fits or (chunk.kind is EntryKind.MEMBERS) != (chunk.new_members is not None):
             raise Corrupt(
                 "the database's log",
                 f"entry {position}",
-                f"part {chunk.number} of this entry arrived out of order",
+                f"part {chunk.index_in_entry} of this entry arrived out of order",
             )
         self.chunks.append(chunk)
         count = len(self.chunks)
         self._chunk_counts_by_digest[position.digest] = count + self._compacted_chunk_count
-        if chunk.last:
+        if chunk.is_last_in_entry:
             self._complete_chunk_count = count
-            if chunk.members is not None:
-                self._membership_history.append((count - 1, chunk.members))
-        if not self.epochs or self.epochs[-1][0] != position.epoch:
-            record_epoch(self.epochs, position)
+            if chunk.new_members is not None:
+                self._membership_history.append((count - 1, chunk.new_members))
+        if not self.epoch_table or self.epoch_table[-1][0] != position.epoch:
+            record_epoch_start(self.epoch_table, position)
 
     def compact(self, count: int, base: LogBase) -> None:
         """Drop the first `count` chunks, which end at `base`."""
-        for position in (self.base, *(chunk.position for chunk in self.chunks[: count - 1])):
+        for position in (self.base_position, *(chunk.position for chunk in self.chunks[: count - 1])):
             del self._chunk_counts_by_digest[position.digest]
         del self.chunks[:count], self.record_locations[:count]
         self._compacted_chunk_count += count
         self._complete_chunk_count -= count
-        self.base, self._base_timestamp_us = base.position, base.time_us
+        self.base_position, self._base_timestamp_us = base.position, base.time_us
         later = [(at - count, members) for at, members in self._membership_history if at >= count]
         self._membership_history = [(-1, base.members), *later]
 
@@ -162,12 +166,12 @@ class LogIndex:
         for chunk in self.chunks[count:]:
             del self._chunk_counts_by_digest[chunk.position.digest]
         del self.chunks[count:], self.record_locations[count:]
-        self._complete_chunk_count = self.round_down_to_entry(count)
+        self._complete_chunk_count = self.round_down_to_entry_end(count)
         while self._membership_history and self._membership_history[-1][0] >= count:
             self._membership_history.pop()
-        end = self.position(count)
-        while self.epochs and self.epochs[-1][1] > end.sequence:
-            self.epochs.pop()
+        end = self.position_after_chunks(count)
+        while self.epoch_table and self.epoch_table[-1][1] > end.sequence:
+            self.epoch_table.pop()
 
 
 class LogBase(msgspec.Struct, frozen=True, array_like=True):
@@ -175,23 +179,23 @@ class LogBase(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         members: The latest membership.
-        epochs: Pairs of an epoch and the sequence number of its first entry, in ascending order.
+        epoch_table: Pairs of an epoch and the sequence number of its first entry, in ascending order.
         time_us: The entry's timestamp.
     """
 
     position: Bookmark
     members: Members
-    epochs: tuple[tuple[int, int], ...] = ()
+    epoch_table: tuple[tuple[int, int], ...] = ()
     time_us: int = 0
 
-    def after(self, chunks: Sequence[Chunk]) -> LogBase:
+    def advanced_past(self, chunks: Sequence[Chunk]) -> LogBase:
         """Return the `LogBase` that results from compacting these chunks away.
 
         They must directly follow this base, and end with a complete entry.
         """
-        members = next((chunk.members for chunk in reversed(chunks) if chunk.members), self.members)
-        epochs = list(self.epochs)
+        members = next((chunk.new_members for chunk in reversed(chunks) if chunk.new_members), self.members)
+        epochs = list(self.epoch_table)
         for chunk in chunks:
             if not epochs or epochs[-1][0] != chunk.position.epoch:
-                record_epoch(epochs, chunk.position)
+                record_epoch_start(epochs, chunk.position)
         return LogBase(chunks[-1].position, members, tuple(epochs), chunks[-1].time_us)

@@ -73,8 +73,8 @@ class Append(Message, frozen=True):
     Attributes:
         incarnation: The follower's incarnation, or empty for a replica.
         position: The position after the last chunk, or `previous` if there is none. The receiver verifies it.
-        committed: The leader's commit position. For a replica it is capped at `position`.
-        committed_us: The leader's wall clock at that commit.
+        expected_commit_positions: The leader's commit position. For a replica it is capped at `position`.
+        commit_time_us: The leader's wall clock at that commit.
         epochs: The epoch table (see `Promised`). Only the first message of a connection has it.
         newest: The leader's commit position without the cap. Only the first message of a connection has it.
         on_demand: The leader sends no periodic heartbeats, so its silence must not be reported.
@@ -88,7 +88,7 @@ class Append(Message, frozen=True):
     chunks: list[bytes]
     position: Bookmark
     committed: Bookmark
-    committed_us: int = 0
+    commit_time_us: int = 0
     epochs: tuple[tuple[int, int], ...] = ()
     newest: Bookmark | None = None
     on_demand: bool = False
@@ -147,12 +147,13 @@ class CheckLogs(Message, frozen=True):
     """Ask a follower which of these logs it does not have. `database` is empty.
 
     Attributes:
-        incarnations: Pairs of a database id and the follower's expected incarnation in that database.
-        committed: Empty, or a commit position for each pair. A log with another position also counts as missing.
+        expected_incarnations: Pairs of a database id and the follower's expected incarnation in that database.
+        expected_commit_positions: Empty, or a commit position for each pair. A log with another position also counts as
+            missing.
     """
 
-    incarnations: tuple[tuple[str, str], ...]
-    committed: tuple[Bookmark | None, ...] = ()
+    expected_incarnations: tuple[tuple[str, str], ...]
+    expected_commit_positions: tuple[Bookmark | None, ...] = ()
 
 
 # To a primary
@@ -162,7 +163,7 @@ class Follow(Message, frozen=True):
     """A replica's request to receive the log from the primary.
 
     Attributes:
-        committed: The newest committed entry that the replica has.
+        expected_commit_positions: The newest committed entry that the replica has.
         epoch: The highest epoch that the replica has seen.
     """
 
@@ -191,10 +192,10 @@ class Promised(Message, frozen=True):
     Attributes:
         tail: The position of the last complete entry, with that entry's own epoch.
         epochs: The epoch table of the whole log: ascending pairs of an epoch and its first sequence number.
-        tail_us: The timestamp of the entry at `tail`.
-        wall_us: The follower's wall clock, or 0 if it is not reported.
-        unverified_seconds: The time since the follower read this log from disk, or None once a leader has brought the
-            log up to date. Until then the log may come from an older disk snapshot.
+        tail_time_us: The timestamp of the entry at `tail`.
+        wall_clock_us: The follower's wall clock, or 0 if it is not reported.
+        seconds_since_log_recovery: The time since the follower read this log from disk, or None once a leader has
+            brought the log up to date. Until then the log may come from an older disk snapshot.
     """
 
     number: int
@@ -204,9 +205,9 @@ class Promised(Message, frozen=True):
     base: Bookmark
     members: Members
     epochs: tuple[tuple[int, int], ...] = ()
-    tail_us: int = 0
-    wall_us: int = 0
-    unverified_seconds: float | None = None
+    tail_time_us: int = 0
+    wall_clock_us: int = 0
+    seconds_since_log_recovery: float | None = None
 
 
 class Appended(Message, frozen=True):
@@ -217,7 +218,7 @@ class Appended(Message, frozen=True):
         has_space: The disk has ample free space. If not, the leader should start no new writes, but appends in flight
             may still be stored.
         bootstrapped: The log has a membership. Without one, this follower cannot promise an epoch.
-        wall_us: The follower's wall clock when the append arrived, or 0 if it is not reported.
+        wall_clock_us: The follower's wall clock when the append arrived, or 0 if it is not reported.
     """
 
     number: int
@@ -226,7 +227,7 @@ class Appended(Message, frozen=True):
     leased: bool = True
     has_space: bool = True
     bootstrapped: bool = True
-    wall_us: int = 0
+    wall_clock_us: int = 0
 
 
 class DiskFull(Message, frozen=True):
@@ -241,7 +242,7 @@ class LogMismatch(Message, frozen=True):
 
     Attributes:
         tail: The position of the receiver's last complete entry.
-        committed: The receiver's commit position.
+        expected_commit_positions: The receiver's commit position.
     """
 
     number: int
@@ -255,7 +256,7 @@ class StaleEpoch(Message, frozen=True):
 
     Attributes:
         epoch: The highest epoch that the receiver has accepted.
-        committed: The follower's commit position, if the request was an append.
+        expected_commit_positions: The follower's commit position, if the request was an append.
     """
 
     number: int
@@ -277,7 +278,10 @@ class NoSuchLog(Message, frozen=True):
 
 
 class Chunks(Message, frozen=True):
-    """The reply to `ReadChunks`: the chunks after position `after`. Those beyond `committed` may be uncommitted."""
+    """The reply to `ReadChunks`: the chunks after position `after`.
+
+    Those beyond `expected_commit_positions` may be uncommitted.
+    """
 
     after: Bookmark
     chunks: list[bytes]
@@ -331,7 +335,7 @@ class LogStatus(Message, frozen=True):
 class MissingLogs(Message, frozen=True):
     """The ids of the databases in a `CheckLogs` request whose logs the follower does not have."""
 
-    databases: tuple[str, ...]
+    database_ids: tuple[str, ...]
 
 
 class Diverged(Message, frozen=True):
@@ -348,10 +352,10 @@ class Dropped(Message, frozen=True):
     """The reply to `Drop`: the log is durably deleted, and the node has no files of the database left."""
 
 
-ToFollower = (
+FollowerRequest = (
     Join | Bootstrap | Promise | Append | ReadChunks | Rebase | Compact | ReleaseLease | InspectLog | Drop
 )
-FromFollower = (
+FollowerReply = (
     Joined
     | Bootstrapped
     | Promised
@@ -368,4 +372,4 @@ FromFollower = (
     | LeaseReleased
     | Dropped
 )
-ReplicationMessage = ToFollower | FromFollower | Follow | Diverged | CheckLogs | MissingLogs
+ReplicationMessage = FollowerRequest | FollowerReply | Follow | Diverged | CheckLogs | MissingLogs

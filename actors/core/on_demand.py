@@ -24,14 +24,14 @@ The margin is large enough that reads at one per second never wait for a renewal
 """
 IDLE_WINDOW_BYTES: Final = 16 << 10
 """The bytes of recent log chunks that an idle leader keeps. Peers that lag further catch up from a follower."""
-HOSTED_FLOW_LIMITS: Final = FlowLimits(window_bytes=4 << 20, inflight_bytes=4 << 20)
+HOSTED_PRIMARY_FLOW_LIMITS: Final = FlowLimits(window_bytes=4 << 20, max_inflight_bytes=4 << 20)
 """The replication buffer limits of a primary that shares a host process with others.
 
 A host runs hundreds of primaries, so the limits are lower than for a primary with its own process.
 """
 
 
-class OnDemandPeer(PeerProgress):
+class OnDemandPeerProgress(PeerProgress):
     """The replication progress of a peer whose leader sends no periodic heartbeats.
 
     The peer counts as silent only while the leader is waiting for a reply from it.
@@ -46,7 +46,7 @@ class OnDemandPeer(PeerProgress):
         """Whether the leader is waiting for this peer to reply or to connect."""
         return self._reply_due_since < math.inf
 
-    def silence(self, now: float) -> float:
+    def silent_seconds(self, now: float) -> float:
         """Return for how many seconds the leader has waited for this peer's reply, or 0 if it expects none."""
         return max(0.0, now - self._reply_due_since)
 
@@ -83,23 +83,25 @@ class OnDemandPeer(PeerProgress):
 
 class _OnDemandVoters(Voters):
     def _make_peer(self, member: Member, now: float) -> PeerProgress:
-        return OnDemandPeer(super()._make_peer(member, now).id, member, self._window.start, now)
+        return OnDemandPeerProgress(
+            super()._make_peer(member, now).id, member, self._chunk_window.start_position, now
+        )
 
 
 class OnDemandLeader(Leader):
     """A leader without periodic heartbeats. It renews its lease on demand, and needs no `tick` while idle."""
 
     def __init__(
-        self, database: str, adopted: AdoptedLog, now: float, bounds: FlowLimits = HOSTED_FLOW_LIMITS
+        self, database: str, adopted: AdoptedLog, now: float, bounds: FlowLimits = HOSTED_PRIMARY_FLOW_LIMITS
     ) -> None:
         super().__init__(database, adopted, now, bounds)
         self._renew_lease_at = -math.inf
 
     def _make_voters(self, members: Members, now: float) -> Voters:
-        return _OnDemandVoters(members, self.peers, self.window, now)
+        return _OnDemandVoters(members, self.peers, self.chunk_window, now)
 
     def _make_replica_peer(self, replica: str, committed: Bookmark, now: float) -> PeerProgress:
-        return OnDemandPeer(replica, None, committed, now)
+        return OnDemandPeerProgress(replica, None, committed, now)
 
     def needs_tick(self, now: float) -> bool:
         """Return whether this leader has pending work for which `tick` must keep being called.
@@ -107,11 +109,12 @@ class OnDemandLeader(Leader):
         A silent peer does not count, because the primary's host process watches that peer.
         """
         return self.is_changing_members or any(
-            (peer.has_no_log and peer.connected) or (peer.is_responsive(now) and self._needs_messages(peer))
+            (peer.has_no_log and peer.is_connected)
+            or (peer.is_responsive(now) and self._peer_needs_messages(peer))
             for peer in self.peers.values()
         )
 
-    def renew(self, now: float) -> list[Effect]:
+    def renew_lease_if_due(self, now: float) -> list[Effect]:
         """Start a round of heartbeats if the lease has lapsed or is about to."""
         if now >= self._renew_lease_at:
             self._renew_lease_at = self.voters.leased_until() - LEASE_RENEWAL_MARGIN_SECONDS
@@ -123,26 +126,26 @@ class OnDemandLeader(Leader):
         effects: list[Effect] = []
         for peer in self.peers.values():
             if peer.is_reply_overdue(now):
-                effects.append(self._sender.send_probe(peer, now))
+                effects.append(self._append_sender.send_probe(peer, now))
             elif peer.member is not None and peer.is_heartbeat_due(now):
-                effects.append(self._sender.heartbeat(peer, now))
+                effects.append(self._append_sender.send_heartbeat(peer, now))
         return effects
 
     def expect_followers_to_connect(self, now: float) -> None:
         """Start counting each disconnected follower as silent, because there is now something to send to it."""
         for peer in self.peers.values():
-            if peer.state is PeerState.DISCONNECTED and isinstance(peer, OnDemandPeer):
+            if peer.state is PeerState.DISCONNECTED and isinstance(peer, OnDemandPeerProgress):
                 peer.expect_reply_since(now)
 
     def broadcast_commit_position(self, now: float) -> list[Effect]:
         """Send the commit position to the peers that lack it, without waiting for the next tick."""
         return [
-            self._sender.heartbeat(peer, now)
+            self._append_sender.send_heartbeat(peer, now)
             for peer in self.peers.values()
-            if peer.state is PeerState.STREAMING and peer.sent_commit_position != self.committed
+            if peer.state is PeerState.STREAMING and peer.sent_commit_position != self.commit_position
         ]
 
-    def follower(self, name: str) -> list[OnDemandPeer]:
+    def peers_of_follower(self, name: str) -> list[OnDemandPeerProgress]:
         """Return the peers for the follower with this name.
 
         While it rejoins there are two: its old log and its new one.
@@ -150,26 +153,28 @@ class OnDemandLeader(Leader):
         return [
             peer
             for peer in self.peers.values()
-            if isinstance(peer, OnDemandPeer) and peer.member is not None and peer.member.follower == name
+            if isinstance(peer, OnDemandPeerProgress)
+            and peer.member is not None
+            and peer.member.follower == name
         ]
 
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats and retries. If the leader is now idle, also shrink its in-memory window of chunks."""
         effects = super().tick(now)
-        if self.window.size > IDLE_WINDOW_BYTES and not self.needs_tick(now):
-            self.window.shrink(IDLE_WINDOW_BYTES, self.commit_index.ordinal)
-            effects += self._catch_up.begin_for_lagging_peers(now)
+        if self.chunk_window.size_bytes > IDLE_WINDOW_BYTES and not self.needs_tick(now):
+            self.chunk_window.shrink(IDLE_WINDOW_BYTES, self.commit_index.committed_ordinal)
+            effects += self._peer_catch_up.start_fetches_for_lagging_peers(now)
         return effects
 
     def _is_heartbeat_due(self, peer: PeerProgress, now: float) -> bool:
-        return peer.is_heartbeat_due(now) and peer.is_responsive(now) and self._needs_messages(peer)
+        return peer.is_heartbeat_due(now) and peer.is_responsive(now) and self._peer_needs_messages(peer)
 
-    def _needs_messages(self, peer: PeerProgress) -> bool:
+    def _peer_needs_messages(self, peer: PeerProgress) -> bool:
         """Return whether the peer owes a reply, lacks an entry or the commit position, or is short of disk space."""
-        if isinstance(peer, OnDemandPeer) and peer.is_reply_due:
+        if isinstance(peer, OnDemandPeerProgress) and peer.is_reply_due:
             return True
-        return peer.connected and (
+        return peer.is_connected and (
             peer.state is not PeerState.STREAMING
-            or peer.sent_commit_position != self.committed
-            or peer.has_low_space
+            or peer.sent_commit_position != self.commit_position
+            or peer.has_low_disk_space
         )

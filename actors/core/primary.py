@@ -48,23 +48,25 @@ class PrimaryPhase(enum.Enum):
 class BeginEpoch(msgspec.Struct, frozen=True):
     """An effect: create the epoch's initial no-op entry after the adopted log.
 
-    Pass the entry to `PrimaryCore.replicate`.
+    Pass the entry to `PrimaryStateMachine.replicate`.
     """
 
     adopted: take.AdoptedLog
 
 
 class StartReplay(msgspec.Struct, frozen=True):
-    """An effect: apply the log to the database file up to this committed entry, then call `PrimaryCore.replayed`."""
+    """An effect: apply the log to the database file up to this committed entry, then call
+    `PrimaryStateMachine.on_replay_finished`.
+    """
 
     position: Bookmark
 
 
-Effect = lead.Effect | take.RequestPromise | BeginEpoch | StartReplay | Respond
+Effect = lead.Effect | take.SendPromiseRequest | BeginEpoch | StartReplay | Respond
 
 
-class PrimaryCore:
-    """The state machine of one primary of one database. `queries` is None until the takeover succeeds.
+class PrimaryStateMachine:
+    """The state machine of one primary of one database. `query_gate` is None until the takeover succeeds.
 
     With `on_demand` the primary sends no periodic heartbeats, and needs `tick` only while `needs_tick`.
     """
@@ -81,18 +83,18 @@ class PrimaryCore:
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
         on_demand: bool = False,
     ) -> None:
-        self.on_demand = on_demand
-        self.database, self.name, self.directory = database, name, directory
+        self.has_on_demand_heartbeats = on_demand
+        self.database_id, self.name, self.directory_id = database, name, directory
         self.phase = PrimaryPhase.TAKING_OVER
         self._flow_limits = bounds
         self._lease_seconds = lease_seconds
         self.takeover = self._make_takeover(members, jitter)
         self.leader: lead.Leader | None = None
-        self.history: LogHistory | None = None
-        self.queries: QueryGate | None = None
+        self.log_history: LogHistory | None = None
+        self.query_gate: QueryGate | None = None
         self._connected_peer_ids: set[str] = set()
         self._adopted_log_unavailable_since = math.inf
-        self._deferred_proposals: list[Effect] = []
+        self._deferred_membership_proposals: list[Effect] = []
 
     @property
     def epoch(self) -> int:
@@ -112,9 +114,9 @@ class PrimaryCore:
         return tuple(peer.member for peer in self.leader.peers.values() if peer.member is not None)
 
     @property
-    def committed(self) -> Bookmark | None:
+    def commit_position(self) -> Bookmark | None:
         """The newest entry that this primary knows to be committed."""
-        return self.leader.committed if self.leader else None
+        return self.leader.commit_position if self.leader else None
 
     def needs_tick(self, now: float) -> bool:
         """Return whether `tick` is needed. Only another event can change the result from False to True."""
@@ -122,16 +124,18 @@ class PrimaryCore:
             return False
         if self.phase is not PrimaryPhase.OPEN or not isinstance(self.leader, OnDemandLeader):
             return True
-        return (self.queries is not None and self.queries.has_held_responses) or self.leader.needs_tick(now)
+        return (self.query_gate is not None and self.query_gate.has_held_responses) or self.leader.needs_tick(
+            now
+        )
 
     # Events of an on-demand primary. They have no effect on one that sends periodic heartbeats.
 
-    def renew(self, now: float) -> list[Effect]:
+    def renew_lease_if_due(self, now: float) -> list[Effect]:
         """Renew the lease if it has lapsed or is about to. Call this when a read arrives or a query is rejected."""
         leader = self._on_demand_leader()
-        return [*leader.renew(now)] if leader else []
+        return [*leader.renew_lease_if_due(now)] if leader else []
 
-    def resume(self, now: float) -> list[Effect]:
+    def contact_followers(self, now: float) -> list[Effect]:
         """Send a heartbeat or probe to each follower that has had none recently, because a follower may need repair.
 
         Does nothing if this primary sends periodic heartbeats.
@@ -150,13 +154,13 @@ class PrimaryCore:
     def on_follower_silent(self, name: str, since: float) -> None:
         """Record that a follower has not answered the heartbeats of this primary's host process since `since`."""
         leader = self._on_demand_leader()
-        for peer in leader.follower(name) if leader else ():
+        for peer in leader.peers_of_follower(name) if leader else ():
             peer.expect_reply_since(since)
 
     def on_follower_responsive(self, name: str) -> None:
         """Record that a follower answers the heartbeats of this primary's host process."""
         leader = self._on_demand_leader()
-        for peer in leader.follower(name) if leader else ():
+        for peer in leader.peers_of_follower(name) if leader else ():
             peer.presume_alive()
 
     def _on_demand_leader(self) -> OnDemandLeader | None:
@@ -168,12 +172,12 @@ class PrimaryCore:
 
     # Replication events
 
-    def begin(self, adopted: take.AdoptedLog, now: float) -> list[Effect]:
+    def become_leader(self, adopted: take.AdoptedLog, now: float) -> list[Effect]:
         """Become the leader of the log that the takeover adopted, and start to commit the new epoch's first entry."""
         self.phase = PrimaryPhase.COMMITTING
         self.leader = self._make_leader(adopted, now)
-        self.history = LogHistory(adopted.tail, adopted.epochs)
-        self.queries = self._make_query_gate(self.leader, self.history)
+        self.log_history = LogHistory(adopted.tail, adopted.epochs)
+        self.query_gate = self._make_query_gate(self.leader, self.log_history)
         probes: list[Effect] = []
         # A promise has already told where the follower's log ends, so a probe would only add a round trip.
         matching = {
@@ -182,41 +186,41 @@ class PrimaryCore:
             if reported.tail == adopted.tail
         }
         for peer in sorted(self._connected_peer_ids):
-            if self.on_demand and peer in matching and peer in self.leader.peers:
+            if self.has_on_demand_heartbeats and peer in matching and peer in self.leader.peers:
                 self.leader.peers[peer].stream_from(0, adopted.tail)
             else:
-                probes += self.leader.connected(peer, now)
+                probes += self.leader.on_follower_connected(peer, now)
         return [BeginEpoch(adopted), *probes]
 
-    def connected(self, peer_id: str, now: float) -> list[Effect]:
+    def on_follower_connected(self, peer_id: str, now: float) -> list[Effect]:
         """Handle a new connection to a follower."""
         self._connected_peer_ids.add(peer_id)
         if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader:
-            return self._expand_leader_effects(self.leader.connected(peer_id, now), now)
+            return self._expand_leader_effects(self.leader.on_follower_connected(peer_id, now), now)
         found = [one for one in self.members.all_members if follower_peer_id(one) == peer_id]
-        return [effect for one in found for effect in self.takeover.connected(one)]
+        return [effect for one in found for effect in self.takeover.on_member_connected(one)]
 
-    def lost(self, peer_id: str) -> None:
+    def on_peer_disconnected(self, peer_id: str) -> None:
         """Handle the loss of a connection to a follower or replica."""
         self._connected_peer_ids.discard(peer_id)
         if self.leader:
-            self.leader.lost(peer_id)
+            self.leader.on_peer_disconnected(peer_id)
 
-    def follow(self, replica: str, committed: Bookmark, now: float) -> list[Effect]:
+    def add_replica(self, replica: str, committed: Bookmark, now: float) -> list[Effect]:
         """Start streaming to a replica. Raise `NotPrimary` if this primary is not ready or has been replaced."""
         is_leading = (
             self.phase in (PrimaryPhase.REPLAYING, PrimaryPhase.OPEN) and committed.epoch <= self.epoch
         )
         if self.leader is None or not is_leading:
             raise NotPrimary(self.name, self.epoch)
-        return self._expand_leader_effects(self.leader.follow(replica, committed, now), now)
+        return self._expand_leader_effects(self.leader.add_replica(replica, committed, now), now)
 
-    def received(self, peer_id: str, reply: m.FromFollower, now: float) -> list[Effect]:
+    def on_reply(self, peer_id: str, reply: m.FollowerReply, now: float) -> list[Effect]:
         """Handle a peer's reply to a promise or an append. The primary stops if the database was deleted."""
         if isinstance(reply, m.NoSuchLog) and reply.dropped:
-            return [lead.Fenced(self.epoch), *self._end()]
+            return [lead.Fenced(self.epoch), *self._stop_and_fail_responses()]
         if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader:
@@ -225,21 +229,21 @@ class PrimaryCore:
             ):
                 self.leader.isolate_follower(peer_id, lost, now)
                 return []
-            return self._expand_leader_effects(self.leader.received(peer_id, reply, now), now)
+            return self._expand_leader_effects(self.leader.on_reply(peer_id, reply, now), now)
         found = [one for one in self.members.all_members if follower_peer_id(one) == peer_id]
         for member in found:
-            adopted = self.takeover.received(member, reply, now)
+            adopted = self.takeover.on_reply(member, reply, now)
             if adopted:
-                return self.begin(adopted, now)
+                return self.become_leader(adopted, now)
         return list(self.takeover.tick(now)) if isinstance(reply, m.StaleEpoch) else []
 
-    def fetched(
-        self, peer_id: str, reply: m.FromFollower, chunks: Sequence[Chunk], now: float
+    def on_fetch_reply(
+        self, peer_id: str, reply: m.FollowerReply, chunks: Sequence[Chunk], now: float
     ) -> list[Effect]:
-        """Handle a follower's reply to `FetchChunks`. See `Leader.fetched`."""
+        """Handle a follower's reply to `FetchChunks`. See `Leader.on_fetch_reply`."""
         if self.leader is None or self.phase is PrimaryPhase.OVER:
             return []
-        return self._expand_leader_effects(self.leader.fetched(peer_id, reply, chunks, now), now)
+        return self._expand_leader_effects(self.leader.on_fetch_reply(peer_id, reply, chunks, now), now)
 
     def on_chunks_unavailable(self, peer_id: str, first: int, now: float) -> list[Effect]:
         """Handle a send that failed because the primary no longer has the data of the chunk with ordinal `first`."""
@@ -249,22 +253,26 @@ class PrimaryCore:
 
     def replicate(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
         """Append newly written log chunks, which must be in log order, and send them to the followers and replicas."""
-        if self.leader is None or self.history is None or self.phase is PrimaryPhase.OVER:
+        if self.leader is None or self.log_history is None or self.phase is PrimaryPhase.OVER:
             return []
         for chunk in chunks:
-            if chunk.last:
-                self.history.extend(chunk.position)
+            if chunk.is_last_in_entry:
+                self.log_history.record_entry(chunk.position)
         if isinstance(self.leader, OnDemandLeader):
             self.leader.expect_followers_to_connect(now)
         return self._expand_leader_effects(self.leader.propose(chunks, now), now)
 
-    def finished(self, waiting: HeldResponse, now: float) -> Sequence[Effect]:
-        """Hold the response of a finished query until it is safe to send. See `QueryGate.finished`."""
-        assert self.queries is not None, "a query runs only after the takeover"
-        released = self.queries.finished(waiting, now)
-        return [*released, *self.renew(now)] if self.queries.responses_awaiting_lease else released
+    def on_query_finished(self, waiting: HeldResponse, now: float) -> Sequence[Effect]:
+        """Hold the response of a finished query until it is safe to send. See `QueryGate.on_query_finished`."""
+        assert self.query_gate is not None, "a query runs only after the takeover"
+        released = self.query_gate.on_query_finished(waiting, now)
+        return (
+            [*released, *self.renew_lease_if_due(now)]
+            if self.query_gate.responses_awaiting_lease
+            else released
+        )
 
-    def replayed(self) -> list[Effect]:
+    def on_replay_finished(self) -> list[Effect]:
         """Start serving queries, because the log has been replayed into the database file.
 
         Returns the membership proposals that were deferred until then.
@@ -272,7 +280,7 @@ class PrimaryCore:
         if self.phase is not PrimaryPhase.REPLAYING:
             return []
         self.phase = PrimaryPhase.OPEN
-        proposed, self._deferred_proposals = self._deferred_proposals, []
+        proposed, self._deferred_membership_proposals = self._deferred_membership_proposals, []
         return proposed
 
     def change_members(self, following: tuple[Member, ...], now: float) -> list[Effect]:
@@ -282,7 +290,7 @@ class PrimaryCore:
         known = set(self.leader.peers)
         effects = list(self.leader.change_members(following, now))
         for peer in sorted((set(self.leader.peers) - known) & self._connected_peer_ids):
-            effects += self.leader.connected(peer, now)
+            effects += self.leader.on_follower_connected(peer, now)
         return self._expand_leader_effects(effects, now)
 
     def tick(self, now: float) -> list[Effect]:
@@ -293,11 +301,11 @@ class PrimaryCore:
         if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader is None:
-            adopted = self.takeover.adopt_if_wait_over(now)
-            return self.begin(adopted, now) if adopted else list(self.takeover.tick(now))
+            adopted = self.takeover.adopt_log_if_wait_over(now)
+            return self.become_leader(adopted, now) if adopted else list(self.takeover.tick(now))
         return [
             *self._expand_leader_effects(self.leader.tick(now), now),
-            *(self.queries.tick(now) if self.queries else ()),
+            *(self.query_gate.tick(now) if self.query_gate else ()),
         ]
 
     def is_adopted_log_lost(self, now: float) -> bool:
@@ -318,7 +326,7 @@ class PrimaryCore:
 
     def stop(self) -> Sequence[Effect]:
         """Stop the primary and fail all held responses."""
-        return self._end()
+        return self._stop_and_fail_responses()
 
     # Steps
 
@@ -331,21 +339,27 @@ class PrimaryCore:
         operator gave up with `raylite recover` do not count.
         """
         peer, commit_position = leader.peers.get(peer_id), reply.committed
-        if peer is None or peer.member is None or commit_position is None or self.history is None:
+        if peer is None or peer.member is None or commit_position is None or self.log_history is None:
             return None
         # A lost history may have the higher epoch. Then only the lease rules out a newer primary.
-        is_newest = reply.epoch == leader.epoch or leader.holds_lease(now) or commit_position == peer.conflict
-        is_lacking = not self.history.covers(commit_position) or self.history.contradicts(commit_position)
+        is_newest = (
+            reply.epoch == leader.epoch
+            or leader.holds_lease(now)
+            or commit_position == peer.conflicting_commit_position
+        )
+        is_lacking = not self.log_history.reaches_position(
+            commit_position
+        ) or self.log_history.contradicts_commit(commit_position)
         return commit_position if is_newest and is_lacking else None
 
     def _make_takeover(self, members: Members, jitter: float) -> take.Takeover:
         return take.Takeover(
-            self.database, members, self.directory, jitter=jitter, lease_seconds=self._lease_seconds
+            self.database_id, members, self.directory_id, jitter=jitter, lease_seconds=self._lease_seconds
         )
 
     def _make_leader(self, adopted: take.AdoptedLog, now: float) -> lead.Leader:
-        kind = OnDemandLeader if self.on_demand else lead.Leader
-        return kind(self.database, adopted, now, self._flow_limits)
+        kind = OnDemandLeader if self.has_on_demand_heartbeats else lead.Leader
+        return kind(self.database_id, adopted, now, self._flow_limits)
 
     def _make_query_gate(self, leader: lead.Leader, history: LogHistory) -> QueryGate:
         return QueryGate(self.name, leader, history)
@@ -355,22 +369,22 @@ class PrimaryCore:
         carried: list[Effect] = []
         for effect in effects:
             if isinstance(effect, ProposeMembers) and self.phase is not PrimaryPhase.OPEN:
-                self._deferred_proposals.append(effect)
+                self._deferred_membership_proposals.append(effect)
                 continue
             carried.append(effect)
             if isinstance(effect, lead.Fenced):
-                carried += self._end()
+                carried += self._stop_and_fail_responses()
             elif isinstance(effect, lead.Committed) and self.phase is PrimaryPhase.COMMITTING:
                 self.phase = PrimaryPhase.REPLAYING
                 carried.append(StartReplay(effect.position))
-            elif isinstance(effect, lead.Committed) and self.queries:
-                carried += self.queries.committed(effect.position, now)
-        if self.queries and self.queries.responses_awaiting_lease:
-            carried += self.queries.release_if_leased(now)
-            if self.queries.responses_awaiting_lease:
-                carried += self.renew(now)
+            elif isinstance(effect, lead.Committed) and self.query_gate:
+                carried += self.query_gate.on_committed(effect.position, now)
+        if self.query_gate and self.query_gate.responses_awaiting_lease:
+            carried += self.query_gate.release_responses_if_leased(now)
+            if self.query_gate.responses_awaiting_lease:
+                carried += self.renew_lease_if_due(now)
         return carried
 
-    def _end(self) -> Sequence[Effect]:
+    def _stop_and_fail_responses(self) -> Sequence[Effect]:
         self.phase = PrimaryPhase.OVER
-        return self.queries.end() if self.queries else []
+        return self.query_gate.stop_and_fail_responses() if self.query_gate else []

@@ -9,8 +9,8 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import (
     FOLLOWER_CLOCK_SKEW_SECONDS,
     HEARTBEAT_SECONDS,
-    PEER_SILENCE_SECONDS,
-    RETRY_SECONDS,
+    PEER_UNRESPONSIVE_SECONDS,
+    RETRY_DELAY_SECONDS,
 )
 from raylite.policies.quorum import Member
 
@@ -20,7 +20,7 @@ class PeerState(enum.Enum):
 
     DISCONNECTED: There is no connection.
     PROBING: The leader has asked where the peer's log ends.
-    STREAMING: The peer receives chunks from the window, starting at `PeerProgress.next`.
+    STREAMING: The peer receives chunks from the window, starting at `PeerProgress.next_ordinal`.
     CATCHING_UP: The peer receives chunks that are read from another follower.
     """
 
@@ -42,46 +42,46 @@ class PeerProgress:
 
     Attributes:
         member: The follower, or None for a replica.
-        next: The ordinal of the next chunk to send.
-        next_position: The position before that chunk.
+        next_ordinal: The ordinal of the next chunk to send.
+        position_before_next_chunk: The position before that chunk.
         acked_ordinal: The peer holds all chunks below this ordinal. A follower has also fsynced them.
-        min_reply_message_number: The message number of the latest probe.
+        min_current_message_number: The message number of the latest probe.
         has_no_log: The peer does not know the database, or has discarded its log.
-        has_low_space: The peer reports low disk space.
+        has_low_disk_space: The peer reports low disk space.
         is_disk_full: The peer rejected a message for lack of space. It gets no chunks until it reports free space.
-        clock_us: The offset from the leader's monotonic clock to the peer's wall clock.
-        acked_before_window: A position before the window that the peer acknowledged on this connection.
-        source_matched_position: The start of the window when the latest catch-up read was requested. The source's log
+        clock_offset_us: The offset from the leader's monotonic clock to the peer's wall clock.
+        acked_position_before_window: A position before the window that the peer acknowledged on this connection.
+        window_start_at_fetch: The start of the window when the latest catch-up read was requested. The source's log
             matches the leader's up to there, even if the window has moved since.
         sent_commit_position: The commit position in the latest append from the window.
-        conflict: The follower's commit position, if the leader's log lacks that entry. Such a follower is only
-            probed.
+        conflicting_commit_position: The follower's commit position, if the leader's log lacks that entry. Such a
+            follower is only probed.
     """
 
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
         self.id, self.member = peer_id, member
-        self.next_position = position
+        self.position_before_next_chunk = position
         self.state = PeerState.DISCONNECTED
-        self.next = 0
+        self.next_ordinal = 0
         self.acked_ordinal = -1
-        self.clock_us: int | None = None
-        self.min_reply_message_number = 0
+        self.clock_offset_us: int | None = None
+        self.min_current_message_number = 0
         self.last_reply_at = now
         self.lease_started_at = float("-inf")
-        self.position: Bookmark | None = None
-        self.forwarded_position: Bookmark | None = None
+        self.catch_up_position: Bookmark | None = None
+        self.last_forwarded_position: Bookmark | None = None
         self._last_sent_at = float("-inf")
         self._inflight_messages: deque[tuple[int, int, float]] = deque()
         self._inflight_bytes = 0
         self._has_fetch_failed = False
-        self.has_no_log = self.has_low_space = self.is_disk_full = False
-        self.acked_before_window: Bookmark | None = None
-        self.source_matched_position = position
+        self.has_no_log = self.has_low_disk_space = self.is_disk_full = False
+        self.acked_position_before_window: Bookmark | None = None
+        self.window_start_at_fetch = position
         self.sent_commit_position: Bookmark | None = None
-        self.conflict: Bookmark | None = None
+        self.conflicting_commit_position: Bookmark | None = None
 
     @property
-    def connected(self) -> bool:
+    def is_connected(self) -> bool:
         """Whether the leader has a connection to this peer."""
         return self.state is not PeerState.DISCONNECTED
 
@@ -93,14 +93,14 @@ class PeerProgress:
             and not self.is_disk_full
         )
 
-    def is_sent_since_probe(self, number: int) -> bool:
+    def was_sent_since_probe(self, number: int) -> bool:
         """Return whether message `number` was sent at or after the latest probe of the peer's log.
 
         Older replies are stale.
         """
-        return self.connected and number >= self.min_reply_message_number
+        return self.is_connected and number >= self.min_current_message_number
 
-    def silence(self, now: float) -> float:
+    def silent_seconds(self, now: float) -> float:
         """Return for how many seconds the peer has not replied."""
         return now - self.last_reply_at
 
@@ -109,14 +109,16 @@ class PeerProgress:
 
         A follower whose committed log conflicts with the leader's never counts.
         """
-        return self.silence(now) < PEER_SILENCE_SECONDS and self.conflict is None
+        return (
+            self.silent_seconds(now) < PEER_UNRESPONSIVE_SECONDS and self.conflicting_commit_position is None
+        )
 
     def is_reply_overdue(self, now: float) -> bool:
         """Return whether a reply is overdue."""
         since = self._inflight_messages[0][2] if self._inflight_messages else now
         if self.state in (PeerState.CATCHING_UP, PeerState.PROBING):
             since = self._last_sent_at
-        return self.connected and now - max(since, self.last_reply_at) > 4 * RETRY_SECONDS
+        return self.is_connected and now - max(since, self.last_reply_at) > 4 * RETRY_DELAY_SECONDS
 
     def is_heartbeat_due(self, now: float) -> bool:
         """Return whether a heartbeat is due. A lagging peer with a full disk receives only heartbeats."""
@@ -132,9 +134,9 @@ class PeerProgress:
     def disconnect(self) -> None:
         """Mark the peer as disconnected, and forget its messages in flight.
 
-        `acked_before_window` is also cleared, because a restarted peer drops an incomplete entry.
+        `acked_position_before_window` is also cleared, because a restarted peer drops an incomplete entry.
         """
-        self.acked_before_window = None
+        self.acked_position_before_window = None
         self._reset(PeerState.DISCONNECTED)
 
     def start_probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
@@ -143,23 +145,27 @@ class PeerProgress:
         Message `number` asks whether the peer holds the log up to `position`, which is at chunk ordinal `end`.
         """
         self._reset(PeerState.PROBING)
-        self.next, self.next_position = end, position
-        self.min_reply_message_number, self._last_sent_at = number, now
+        self.next_ordinal, self.position_before_next_chunk = end, position
+        self.min_current_message_number, self._last_sent_at = number, now
 
     def stream_from(self, ordinal: int, position: Bookmark) -> None:
         """Start streaming chunks to the peer from chunk number `ordinal`. The peer holds the log up to `position`."""
-        self.state, self.next, self.next_position = PeerState.STREAMING, ordinal, position
-        self.position = self.forwarded_position = None
+        self.state, self.next_ordinal, self.position_before_next_chunk = (
+            PeerState.STREAMING,
+            ordinal,
+            position,
+        )
+        self.catch_up_position = self.last_forwarded_position = None
 
-    def catch_up(self, after: Bookmark, now: float) -> None:
+    def start_catch_up(self, after: Bookmark, now: float) -> None:
         """Enter the CATCHING_UP state, in which the chunks after position `after` are read from another follower."""
         self._reset(PeerState.CATCHING_UP)
-        self.position, self._last_sent_at = after, now
+        self.catch_up_position, self._last_sent_at = after, now
 
-    def isolate(self, committed: Bookmark) -> None:
+    def stop_replication_for_conflict(self, committed: Bookmark) -> None:
         """Stop sending entries to a follower that has committed another history, and stop reading from it."""
-        self._reset(PeerState.PROBING if self.connected else PeerState.DISCONNECTED)
-        self.conflict, self.acked_ordinal = committed, -1
+        self._reset(PeerState.PROBING if self.is_connected else PeerState.DISCONNECTED)
+        self.conflicting_commit_position, self.acked_ordinal = committed, -1
 
     def record_failed_fetch(self) -> None:
         """Record that reading this peer's missing chunks from another follower failed.
@@ -174,9 +180,13 @@ class PeerProgress:
         self._inflight_bytes += size
         self._last_sent_at = now
 
-    def record_forward(self, number: int, position: Bookmark, now: float) -> None:
+    def record_forwarded_chunks(self, number: int, position: Bookmark, now: float) -> None:
         """Record that chunks read from another follower were sent to this peer, up to `position`."""
-        self.forwarded_position, self.min_reply_message_number, self._last_sent_at = position, number, now
+        self.last_forwarded_position, self.min_current_message_number, self._last_sent_at = (
+            position,
+            number,
+            now,
+        )
 
     def record_ack(
         self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
@@ -186,19 +196,19 @@ class PeerProgress:
         See `Appended` for `leased`, `has_space` and `wall_us`.
         """
         self.last_reply_at, self.has_no_log = now, False
-        self.has_low_space, self.is_disk_full = not has_space, self.is_disk_full and not has_space
+        self.has_low_disk_space, self.is_disk_full = not has_space, self.is_disk_full and not has_space
         while self._inflight_messages and self._inflight_messages[0][0] <= number:
             answered, size, sent_at = self._inflight_messages.popleft()
             self._inflight_bytes -= size
             if answered == number and leased:
                 self.lease_started_at = max(self.lease_started_at, sent_at)
             if answered == number and wall_us and now - sent_at < FOLLOWER_CLOCK_SKEW_SECONDS / 2:
-                self.clock_us = wall_us - int(sent_at * 1e6)
+                self.clock_offset_us = wall_us - int(sent_at * 1e6)
 
     def record_disk_full(self, now: float) -> None:
         """Record that the peer rejected a message because its disk is full."""
         self.record_reply(now)
-        self.has_low_space = self.is_disk_full = True
+        self.has_low_disk_space = self.is_disk_full = True
 
     def record_reply(self, now: float) -> None:
         """Record that the peer replied, with any kind of message, and so is alive."""
@@ -209,4 +219,4 @@ class PeerProgress:
         self._inflight_messages.clear()
         self._inflight_bytes = 0
         self._has_fetch_failed = False
-        self.position = self.forwarded_position = None
+        self.catch_up_position = self.last_forwarded_position = None

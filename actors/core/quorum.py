@@ -23,16 +23,16 @@ class Voters:
         self, members: Members, peers: dict[str, PeerProgress], window: ChunkWindow, now: float
     ) -> None:
         self.members = members
-        self._peers, self._window = peers, window
+        self._peers, self._chunk_window = peers, window
         self._followers: dict[Member, PeerProgress] = {}
-        self.add(members.all_members, now)
+        self.add_followers(members.all_members, now)
 
     def set_members(self, members: Members, now: float) -> None:
         """Switch to a new membership."""
         self.members = members
-        self.add(members.all_members, now)
+        self.add_followers(members.all_members, now)
 
-    def add(self, members: Iterable[Member], now: float) -> None:
+    def add_followers(self, members: Iterable[Member], now: float) -> None:
         """Start tracking the replication progress of each of these followers that is not tracked yet."""
         for member in members:
             if member not in self._followers:
@@ -40,7 +40,7 @@ class Voters:
                 self._followers[member] = self._peers[peer.id] = peer
 
     def _make_peer(self, member: Member, now: float) -> PeerProgress:
-        return PeerProgress(follower_peer_id(member), member, self._window.start, now)
+        return PeerProgress(follower_peer_id(member), member, self._chunk_window.start_position, now)
 
     def drop_former_members(self, newcomers: Iterable[Member]) -> None:
         """Stop tracking the followers that are neither members nor among the `newcomers` that are about to join."""
@@ -59,7 +59,7 @@ class Voters:
         return (
             agreed(self._quorum_sets(), self._lease_started_at)
             + MIN_LEASE_SECONDS
-            - limits.LEASE_DRIFT_SECONDS
+            - limits.LEASE_CLOCK_DRIFT_SECONDS
         )
 
     def followers_acked_through(self, ordinal: int) -> list[Member]:
@@ -71,28 +71,28 @@ class Voters:
 
     # Health
 
-    def responsive_count(self, now: float) -> int:
+    def responsive_member_count(self, now: float) -> int:
         """Return the number of members that have replied recently."""
         return sum(self._followers[member].is_responsive(now) for member in self.members.all_members)
 
-    def clock_us(self, now: float) -> int | None:
+    def median_clock_offset_us(self, now: float) -> int | None:
         """Return the median offset from the leader's monotonic clock to the followers' wall clocks, in microseconds.
 
         Returns None until a responsive quorum has reported its clocks.
         """
-        if not self._has_quorum_where(lambda peer: peer.clock_us is not None, now):
+        if not self._has_quorum_where(lambda peer: peer.clock_offset_us is not None, now):
             return None
         answering = [peer for peer in self._followers.values() if peer.is_responsive(now)]
-        clocks = sorted(peer.clock_us for peer in answering if peer.clock_us is not None)
+        clocks = sorted(peer.clock_offset_us for peer in answering if peer.clock_offset_us is not None)
         return clocks[len(clocks) // 2]
 
     def has_responsive_quorum(self, now: float) -> bool:
         """Return whether a quorum has replied recently."""
         return self._has_quorum_where(lambda peer: True, now)
 
-    def has_space(self, now: float) -> bool:
+    def has_quorum_with_disk_space(self, now: float) -> bool:
         """Return whether a responsive quorum has enough disk space for new writes."""
-        return self._has_quorum_where(lambda peer: not peer.has_low_space, now)
+        return self._has_quorum_where(lambda peer: not peer.has_low_disk_space, now)
 
     def can_quorum_append(self, now: float) -> bool:
         """Return whether a responsive quorum still accepts appends."""
@@ -102,7 +102,9 @@ class Voters:
     def followers_low_on_space(self) -> list[str]:
         """The members that report low disk space."""
         return sorted(
-            member.follower for member in self.members.all_members if self._followers[member].has_low_space
+            member.follower
+            for member in self.members.all_members
+            if self._followers[member].has_low_disk_space
         )
 
     def _has_quorum_where(self, fits: Callable[[PeerProgress], bool], now: float) -> bool:
@@ -123,38 +125,41 @@ class CommitIndex:
     counted, and the window starts with the first of them.
 
     Attributes:
-        ordinal: All chunks below this ordinal are committed.
+        committed_ordinal: All chunks below this ordinal are committed.
         position: The end of the newest committed entry. It never decreases. Until the first commit of this epoch, it is
             the position learned during takeover.
-        quorum_ordinal: A quorum has stored all chunks below this ordinal, which may be inside an entry.
-        advanced_at: When `quorum_ordinal` last advanced.
+        quorum_acked_ordinal: A quorum has stored all chunks below this ordinal, which may be inside an entry.
+        advanced_at: When `quorum_acked_ordinal` last advanced.
     """
 
     def __init__(self, window: ChunkWindow, voters: Voters, position: Bookmark, now: float) -> None:
-        self._window, self._voters = window, voters
-        self.position, self.ordinal = position, 0
+        self._chunk_window, self._voters = window, voters
+        self.position, self.committed_ordinal = position, 0
         self.advanced_at = now
-        self.quorum_ordinal = 0
+        self.quorum_acked_ordinal = 0
 
     def advance(self, now: float) -> bool:
         """Recompute the commit position from the followers' acknowledgements. Return whether it advanced."""
-        former, ordinal = self.quorum_ordinal, int(agreed(self._voters.members, self._voters.acked_ordinal))
+        former, ordinal = (
+            self.quorum_acked_ordinal,
+            int(agreed(self._voters.members, self._voters.acked_ordinal)),
+        )
         if ordinal <= former:
             return False
-        self.quorum_ordinal, self.advanced_at = ordinal, now
-        while not (chunk := self._window.chunk(ordinal - 1)).last:
+        self.quorum_acked_ordinal, self.advanced_at = ordinal, now
+        while not (chunk := self._chunk_window.chunk_at(ordinal - 1)).is_last_in_entry:
             ordinal -= 1
             if ordinal == former:  # an earlier call has handled every entry that ends by here
                 return False
-        self.position, self.ordinal = chunk.position, ordinal
+        self.position, self.committed_ordinal = chunk.position, ordinal
         return True
 
     @property
     def has_committed_in_epoch(self) -> bool:
         """Whether an entry of the leader's own epoch is committed."""
-        return self.ordinal > 0
+        return self.committed_ordinal > 0
 
     @property
-    def uncommitted(self) -> int:
+    def uncommitted_chunk_count(self) -> int:
         """The number of chunks that are not yet committed."""
-        return self._window.end - self.ordinal
+        return self._chunk_window.end_ordinal - self.committed_ordinal

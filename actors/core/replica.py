@@ -28,11 +28,11 @@ class TruncateChunks(msgspec.Struct, frozen=True):
 class Publish(msgspec.Struct, frozen=True):
     """An effect: make the log entries up to `position` visible to the replica's readers.
 
-    `committed_us` is the leader's wall clock at the commit, or 0.
+    `commit_time_us` is the leader's wall clock at the commit, or 0.
     """
 
     position: Bookmark
-    committed_us: int
+    commit_time_us: int
 
 
 class Rebuild(msgspec.Struct, frozen=True):
@@ -44,7 +44,7 @@ class Rebuild(msgspec.Struct, frozen=True):
 class ReplyToLeader(msgspec.Struct, frozen=True):
     """Send this reply to the leader."""
 
-    message: m.FromFollower
+    message: m.FollowerReply
 
 
 Effect = WriteChunks | TruncateChunks | Publish | Rebuild | ReplyToLeader
@@ -57,38 +57,39 @@ class ReplicaLog:
     same log, is committed. Entries are compared by digest.
 
     Attributes:
-        published: The newest entry that is visible to readers. It is committed, and only `roll_back` lowers it.
+        published_position: The newest entry that is visible to readers. It is committed, and only `roll_back` lowers
+            it.
         unpublished_chunks: The consecutive chunks that are written after `published`.
     """
 
-    describe = staticmethod(parse_chunks_metadata)
+    parse_chunks = staticmethod(parse_chunks_metadata)
 
     def __init__(self, database: str, published: Bookmark, epoch: int = 0) -> None:
-        self.database, self.published = database, published
+        self.database, self.published_position = database, published
         self.epoch = max(epoch, published.epoch)
         self.unpublished_chunks: list[Chunk] = []
-        self.history = LogHistory(published)
+        self.log_history = LogHistory(published)
 
     @property
-    def tail(self) -> Bookmark:
+    def last_chunk_position(self) -> Bookmark:
         """The position of the last chunk written."""
-        return self.unpublished_chunks[-1].position if self.unpublished_chunks else self.published
+        return self.unpublished_chunks[-1].position if self.unpublished_chunks else self.published_position
 
     def receive(self, message: m.Append) -> list[Effect]:
         """Handle an append and return its effects. A malformed append raises `Corrupt` and changes nothing."""
         if message.epoch < self.epoch:
             return [ReplyToLeader(m.StaleEpoch(self.database, message.number, self.epoch))]
-        chunks = self.describe(message.previous, message.chunks)
+        chunks = self.parse_chunks(message.previous, message.chunks)
         check_end_position(chunks, message.position)
         self.epoch = message.epoch
         if message.epochs:
-            self.history.merge_epoch_table(message.epochs)
-        start = self._start(message.previous, chunks)
+            self.log_history.merge_epoch_table(message.epochs)
+        start = self._locate_append(message.previous, chunks)
         if start is None:
             return [ReplyToLeader(self._mismatch_reply(message))]
         skip, kept = start
-        effects = self._extend(kept, chunks[skip:], message.chunks[skip:])
-        effects += self._publish(message)
+        effects = self._append_chunks(kept, chunks[skip:], message.chunks[skip:])
+        effects += self._publish_committed_entries(message)
         return [
             *effects,
             ReplyToLeader(m.Appended(self.database, message.number, message.epoch, message.position)),
@@ -101,62 +102,65 @@ class ReplicaLog:
         self.epoch = message.epoch
         return [
             Rebuild(
-                f"the primary of epoch {message.epoch} does not have this replica's last log entry, {self.published}"
+                f"the primary of epoch {message.epoch} does not have this replica's "
+                f"last log entry, {self.published_position}"
             )
         ]
 
     def roll_back(self, published: Bookmark) -> None:
         """Reset the log to end at the position `published`, because the later chunks could not be written to disk."""
         self.unpublished_chunks.clear()
-        self.published = published
+        self.published_position = published
 
     def _mismatch_reply(self, message: m.Append) -> m.LogMismatch:
-        return m.LogMismatch(self.database, message.number, message.epoch, self.tail, self.published)
+        return m.LogMismatch(
+            self.database, message.number, message.epoch, self.last_chunk_position, self.published_position
+        )
 
-    def _start(self, previous: Bookmark, chunks: Sequence[Chunk]) -> tuple[int, int] | None:
+    def _locate_append(self, previous: Bookmark, chunks: Sequence[Chunk]) -> tuple[int, int] | None:
         """Find where an append's chunks attach to this log. Return None if they do not connect to it.
 
         The result is the number of `chunks` that are already published, and the number of unpublished chunks that
         precede the remaining ones.
         """
-        if previous.digest == self.published.digest:
+        if previous.digest == self.published_position.digest:
             return 0, 0
         for count, chunk in enumerate(self.unpublished_chunks, 1):
             if chunk.position.digest == previous.digest:
                 return 0, count
         for skip, chunk in enumerate(chunks, 1):
-            if chunk.position.digest == self.published.digest:
+            if chunk.position.digest == self.published_position.digest:
                 return skip, 0
         return None
 
-    def _extend(self, kept: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]) -> list[Effect]:
+    def _append_chunks(self, kept: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]) -> list[Effect]:
         same = common_prefix_length(self.unpublished_chunks[kept:], chunks)
         if same == len(chunks):
             return []
-        effects = self._truncate(kept + same)
+        effects = self._truncate_unpublished_chunks(kept + same)
         self.unpublished_chunks += chunks[same:]
         return [*effects, WriteChunks(chunks[same:], encoded[same:])]
 
-    def _truncate(self, count: int) -> list[Effect]:
+    def _truncate_unpublished_chunks(self, count: int) -> list[Effect]:
         if count == len(self.unpublished_chunks):
             return []
         del self.unpublished_chunks[count:]
-        return [TruncateChunks(self.tail)]
+        return [TruncateChunks(self.last_chunk_position)]
 
-    def _publish(self, message: m.Append) -> list[Effect]:
+    def _publish_committed_entries(self, message: m.Append) -> list[Effect]:
         count = self._count_committed_chunks(message.committed)
         if not count:
             return []
         for chunk in self.unpublished_chunks[:count]:
-            if chunk.last:
-                self.history.extend(chunk.position)
-        self.published = self.unpublished_chunks[count - 1].position
+            if chunk.is_last_in_entry:
+                self.log_history.record_entry(chunk.position)
+        self.published_position = self.unpublished_chunks[count - 1].position
         del self.unpublished_chunks[:count]
-        return [Publish(self.published, message.committed_us)]
+        return [Publish(self.published_position, message.commit_time_us)]
 
     def _count_committed_chunks(self, committed: Bookmark) -> int:
         """Return the number of unpublished chunks up to the entry `committed`, or 0 if that entry is not among them."""
         for count, chunk in enumerate(self.unpublished_chunks, 1):
-            if chunk.last and chunk.position.digest == committed.digest:
+            if chunk.is_last_in_entry and chunk.position.digest == committed.digest:
                 return count
         return 0

@@ -12,18 +12,18 @@ from raylite.policies.bookmark import Bookmark
 
 
 class SendAppend(msgspec.Struct, frozen=True):
-    """An effect: send a peer an `Append` with the leader's chunks that have the ordinals `first` to `end - 1`.
+    """An effect: send a peer an `Append` with the leader's chunks that have the ordinals `first_ordinal` to `end - 1`.
 
     An empty range makes it a heartbeat.
     """
 
     peer: str
-    number: int
-    previous: Bookmark
-    first: int
-    end: int
-    position: Bookmark
-    committed: Bookmark
+    message_number: int
+    previous_position: Bookmark
+    first_ordinal: int
+    end_ordinal: int
+    end_position: Bookmark
+    commit_position: Bookmark
 
 
 class FlowLimits(msgspec.Struct, frozen=True):
@@ -31,77 +31,98 @@ class FlowLimits(msgspec.Struct, frozen=True):
 
     Attributes:
         window_bytes: Size of the leader's in-memory window of recent chunks.
-        append_bytes: Size of one append.
-        inflight_bytes: Unacknowledged data per peer.
-        ahead_chunks: If more chunks than this are uncommitted, replicas receive them before the commit.
+        max_append_bytes: Size of one append.
+        max_inflight_bytes: Unacknowledged data per peer.
+        replica_send_ahead_threshold_chunks: If more chunks than this are uncommitted, replicas receive them before the
+            commit.
     """
 
-    window_bytes: int = limits.LOG_WINDOW_BYTES
-    append_bytes: int = limits.APPEND_BYTES
-    inflight_bytes: int = limits.PEER_INFLIGHT_BYTES
-    ahead_chunks: int = limits.REPLICA_AHEAD_CHUNKS
+    window_bytes: int = limits.IN_MEMORY_LOG_BYTES
+    max_append_bytes: int = limits.MAX_APPEND_MESSAGE_BYTES
+    max_inflight_bytes: int = limits.PEER_INFLIGHT_BYTES
+    replica_send_ahead_threshold_chunks: int = limits.REPLICA_EARLY_SEND_THRESHOLD_CHUNKS
 
 
 DEFAULT_FLOW_LIMITS = FlowLimits()
 
 
 class AppendSender:
-    """Builds appends, heartbeats and probes. `number` is the latest message number, shared by all peers."""
+    """Builds appends, heartbeats and probes.
+
+    `last_message_number` is the latest message number, shared by all peers.
+    """
 
     def __init__(self, window: ChunkWindow, commit_index: CommitIndex, bounds: FlowLimits) -> None:
-        self._window, self._commit_index, self._flow_limits = window, commit_index, bounds
-        self.number = 0
+        self._chunk_window, self._commit_index, self._flow_limits = window, commit_index, bounds
+        self.last_message_number = 0
 
-    def send_pending(self, peer: PeerProgress, now: float) -> list[SendAppend]:
+    def send_pending_chunks(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         """Return appends with the chunks that the peer lacks, as many as flow control allows.
 
         Unless the backlog is large, a replica receives an entry only once it is committed. One message then carries
         both the entry and its commit.
         """
         appends: list[SendAppend] = []
-        ahead = peer.member is not None or self._commit_index.uncommitted > self._flow_limits.ahead_chunks
-        limit = self._window.end if ahead else self._commit_index.ordinal
-        while peer.next < limit and peer.can_send(self._flow_limits.inflight_bytes):
-            first, previous = peer.next, peer.next_position
-            end, last = first + 1, self._window.chunk(first)
-            size = last.size
+        ahead = (
+            peer.member is not None
+            or self._commit_index.uncommitted_chunk_count
+            > self._flow_limits.replica_send_ahead_threshold_chunks
+        )
+        limit = self._chunk_window.end_ordinal if ahead else self._commit_index.committed_ordinal
+        while peer.next_ordinal < limit and peer.can_send(self._flow_limits.max_inflight_bytes):
+            first, previous = peer.next_ordinal, peer.position_before_next_chunk
+            end, last = first + 1, self._chunk_window.chunk_at(first)
+            size = last.size_bytes
             while (
                 end < limit
-                and size + (following := self._window.chunk(end)).size <= self._flow_limits.append_bytes
+                and size + (following := self._chunk_window.chunk_at(end)).size_bytes
+                <= self._flow_limits.max_append_bytes
             ):
-                end, size, last = end + 1, size + following.size, following
-            self.number += 1
-            peer.record_send(self.number, size, now)
-            peer.next, peer.next_position = end, last.position
+                end, size, last = end + 1, size + following.size_bytes, following
+            self.last_message_number += 1
+            peer.record_send(self.last_message_number, size, now)
+            peer.next_ordinal, peer.position_before_next_chunk = end, last.position
             commit_position = peer.sent_commit_position = self._commit_position_for(peer, end)
             appends.append(
-                SendAppend(peer.id, self.number, previous, first, end, last.position, commit_position)
+                SendAppend(
+                    peer.id, self.last_message_number, previous, first, end, last.position, commit_position
+                )
             )
         return appends
 
     def send_pending_or_heartbeat(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         """Return the pending appends or else a heartbeat, so that the peer learns the commit position immediately."""
-        return self.send_pending(peer, now) or [self.heartbeat(peer, now)]
+        return self.send_pending_chunks(peer, now) or [self.send_heartbeat(peer, now)]
 
-    def heartbeat(self, peer: PeerProgress, now: float) -> SendAppend:
+    def send_heartbeat(self, peer: PeerProgress, now: float) -> SendAppend:
         """Return an append without chunks, which renews the lease and carries the commit position."""
-        self.number += 1
-        peer.record_send(self.number, 0, now)
-        position = peer.next_position if peer.position is None else peer.position
-        commit_position = peer.sent_commit_position = self._commit_position_for(peer, peer.next)
-        return SendAppend(peer.id, self.number, position, peer.next, peer.next, position, commit_position)
+        self.last_message_number += 1
+        peer.record_send(self.last_message_number, 0, now)
+        position = (
+            peer.position_before_next_chunk if peer.catch_up_position is None else peer.catch_up_position
+        )
+        commit_position = peer.sent_commit_position = self._commit_position_for(peer, peer.next_ordinal)
+        return SendAppend(
+            peer.id,
+            self.last_message_number,
+            position,
+            peer.next_ordinal,
+            peer.next_ordinal,
+            position,
+            commit_position,
+        )
 
     def send_probe(self, peer: PeerProgress, now: float) -> SendAppend:
         """Return an empty append whose reply shows whether the peer holds the leader's whole log."""
-        end = self._window.end
-        peer.start_probe(end, self._window.position(end), self.number + 1, now)
-        return self.heartbeat(peer, now)
+        end = self._chunk_window.end_ordinal
+        peer.start_probe(end, self._chunk_window.position_before(end), self.last_message_number + 1, now)
+        return self.send_heartbeat(peer, now)
 
     def _commit_position_for(self, peer: PeerProgress, end: int) -> Bookmark:
         """Return the commit position to send in an append whose chunks end at ordinal `end`.
 
         For a replica, it is capped at the last complete entry up to `end`.
         """
-        if peer.member is not None or end >= self._commit_index.ordinal:
+        if peer.member is not None or end >= self._commit_index.committed_ordinal:
             return self._commit_index.position
-        return self._window.position(self._window.round_down_to_entry(end))
+        return self._chunk_window.position_before(self._chunk_window.round_down_to_entry_end(end))

@@ -12,11 +12,11 @@ from raylite.actors.core.history import LogHistory
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.limits import RETRY_SECONDS
+from raylite.policies.limits import RETRY_DELAY_SECONDS
 from raylite.policies.quorum import Member, Members, has_quorum_without, is_quorum
 
 
-class RequestPromise(msgspec.Struct, frozen=True):
+class SendPromiseRequest(msgspec.Struct, frozen=True):
     """An effect: ask a follower to promise a new epoch, as in the prepare phase of Paxos."""
 
     member: Member
@@ -30,9 +30,9 @@ class AdoptedLog(msgspec.Struct, frozen=True):
         committed: The highest commit position in the promises.
         source: A follower that has the log up to `tail`.
         epochs: The epoch table of the adopted log.
-        tail_us: The timestamp of the entry at `tail`.
-        clock_us: The offset in microseconds from this process's monotonic clock to the median of the followers' wall
-            clocks, or None if none was reported. The median keeps one wrong clock from dating the epoch's entries.
+        tail_time_us: The timestamp of the entry at `tail`.
+        clock_offset_us: The offset in microseconds from this process's monotonic clock to the median of the followers'
+            wall clocks, or None if none was reported. The median keeps one wrong clock from dating the epoch's entries.
     """
 
     epoch: int
@@ -41,19 +41,19 @@ class AdoptedLog(msgspec.Struct, frozen=True):
     source: Member
     members: Members
     epochs: tuple[tuple[int, int], ...]
-    tail_us: int
-    clock_us: int | None = None
+    tail_time_us: int
+    clock_offset_us: int | None = None
 
 
-class _WaitStage(enum.Enum):
+class _AbsentMemberWaitStage(enum.Enum):
     """The stages of a takeover's wait for members that have not replied, which is needed after followers restart.
 
     Each new stage starts a new takeover attempt, with a higher epoch.
     """
 
-    FOR_MEMBERS = enum.auto()
-    FOR_REQUIRED_ENTRY = enum.auto()
-    OVER = enum.auto()
+    WAITING_FOR_MEMBERS = enum.auto()
+    WAITING_FOR_REQUIRED_ENTRY = enum.auto()
+    FINISHED = enum.auto()
 
 
 class Takeover:
@@ -65,11 +65,11 @@ class Takeover:
 
     A restarted follower may have been restored from a disk snapshot, and then lacks entries that it acknowledged. If
     such followers and the absent members could have formed a quorum, the takeover waits for the absent members. When
-    that wait ends, it adopts only a log that reaches the `required` entry, and in a much higher epoch.
+    that wait ends, it adopts only a log that reaches the `required_position` entry, and in a much higher epoch.
 
     Attributes:
         awaited_members: The absent members that the takeover waits for. Empty if the promises suffice.
-        awaits_required_position: Set by a caller that will call `require_position` once members are awaited.
+        awaits_required_position: Set by a caller that will call `set_required_position` once members are awaited.
         conflicting_followers: The followers that have committed a different history from the best log.
     """
 
@@ -88,11 +88,11 @@ class Takeover:
 
         The first rejection only reveals which epochs have been used, so the second attempt follows without a delay.
         """
-        self.database, self.members, self.directory = database, members, directory
+        self.database, self.members, self.directory_id = database, members, directory
         self.epoch = 0
         self.promises: dict[Member, m.Promised] = {}
         self._clock_offsets_us: dict[Member, int] = {}
-        self.adopted: AdoptedLog | None = None
+        self.adopted_log: AdoptedLog | None = None
         self._highest_seen_epoch = 0
         self._last_message_number = 0
         self._jitter_fraction = jitter
@@ -104,43 +104,50 @@ class Takeover:
         self.awaited_members: tuple[Member, ...] = ()
         self.conflicting_followers: tuple[Member, ...] = ()
         self.awaits_required_position = False
-        self.required: Bookmark | None = None
+        self.required_position: Bookmark | None = None
         self._members_without_log: set[Member] = set()
         self._members_ever_promised: set[Member] = set()
         self._latest_follower_restart_at = -math.inf
         self._member_wait_deadline: float | None = None
-        self._wait = _WaitStage.FOR_MEMBERS
+        self._absent_member_wait_stage = _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
 
     @property
     def is_blocked_on_absent_members(self) -> bool:
-        """Whether the takeover must keep waiting for absent members, because no reported log reaches `required`."""
-        if self._wait is _WaitStage.FOR_MEMBERS or not self.awaited_members or self.required is None:
+        """Whether the takeover must keep waiting for absent members, because no reported log reaches
+        `required_position`.
+        """
+        if (
+            self._absent_member_wait_stage is _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
+            or not self.awaited_members
+            or self.required_position is None
+        ):
             return False
         return all(
-            _position_sort_key(one.tail) < _position_sort_key(self.required) for one in self.promises.values()
+            _position_sort_key(one.tail) < _position_sort_key(self.required_position)
+            for one in self.promises.values()
         )
 
     def start_above_epoch(self, epoch: int) -> None:
         """Propose only epochs above `epoch`, which is known to be used, so that the first attempt is not rejected."""
         self._highest_seen_epoch = max(self._highest_seen_epoch, epoch)
 
-    def require_position(self, committed: Bookmark | None) -> None:
+    def set_required_position(self, committed: Bookmark | None) -> None:
         """Set the position that a log must reach to be adopted while some members have not replied.
 
         None sets no such condition.
         """
-        self.required, self.awaits_required_position = committed, False
+        self.required_position, self.awaits_required_position = committed, False
 
-    def adopt_if_wait_over(self, now: float) -> AdoptedLog | None:
+    def adopt_log_if_wait_over(self, now: float) -> AdoptedLog | None:
         """Adopt and return the newest log if the wait for absent members is over. Call this before each `tick`."""
-        return self._adopt(now) if self.awaited_members and self.adopted is None else None
+        return self._try_adopt_log(now) if self.awaited_members and self.adopted_log is None else None
 
-    def tick(self, now: float) -> list[RequestPromise]:
+    def tick(self, now: float) -> list[SendPromiseRequest]:
         """Resend the unanswered promise requests, or retry with a higher epoch after a rejection."""
-        if self.adopted is not None:
+        if self.adopted_log is not None:
             return []
         if self.epoch <= self._highest_seen_epoch and now >= self._next_attempt_at:
-            self._begin(now)
+            self._start_attempt(now)
         if self.epoch <= self._highest_seen_epoch or now < self._next_request_at:
             return []
         self._next_request_at = now + self._request_interval_seconds
@@ -155,19 +162,19 @@ class Takeover:
 
         The newest log's membership still decides the quorum.
         """
-        if self.adopted is None and members != self.members:
+        if self.adopted_log is None and members != self.members:
             self.members = members
             self._next_request_at = 0.0
 
-    def connected(self, member: Member) -> list[RequestPromise]:
+    def on_member_connected(self, member: Member) -> list[SendPromiseRequest]:
         """Resend the promise request to a member that has just connected, as an old connection may have lost it."""
-        if self.adopted or self.epoch <= self._highest_seen_epoch or member in self.promises:
+        if self.adopted_log or self.epoch <= self._highest_seen_epoch or member in self.promises:
             return []
         return [self._request_promise(member)]
 
-    def received(self, member: Member, reply: m.FromFollower, now: float) -> AdoptedLog | None:
+    def on_reply(self, member: Member, reply: m.FollowerReply, now: float) -> AdoptedLog | None:
         """Handle a follower's reply. Return the adopted log if this reply completes the takeover."""
-        if self.adopted is not None:
+        if self.adopted_log is not None:
             return None
         if isinstance(reply, m.Promised):
             self._members_ever_promised.add(member)
@@ -176,42 +183,42 @@ class Takeover:
                 self._on_rejected(reply.epoch, now)
             case m.Promised() if reply.epoch == self.epoch:
                 self.promises[member] = reply
-                if reply.wall_us:
-                    self._clock_offsets_us[member] = reply.wall_us - int(now * 1e6)
-                if reply.unverified_seconds is not None:
+                if reply.wall_clock_us:
+                    self._clock_offsets_us[member] = reply.wall_clock_us - int(now * 1e6)
+                if reply.seconds_since_log_recovery is not None:
                     self._latest_follower_restart_at = max(
-                        self._latest_follower_restart_at, now - reply.unverified_seconds
+                        self._latest_follower_restart_at, now - reply.seconds_since_log_recovery
                     )
-                return self._adopt(now)
+                return self._try_adopt_log(now)
             case m.NoSuchLog():
                 self._members_without_log.add(member)
-                return self.adopt_if_wait_over(now)
+                return self.adopt_log_if_wait_over(now)
             case _:
                 pass
         return None
 
-    def _begin(self, now: float) -> None:
+    def _start_attempt(self, now: float) -> None:
         self.epoch = self._highest_seen_epoch + 1
         self.promises, self._clock_offsets_us = {}, {}
         self.awaited_members, self._member_wait_deadline = (), None
         self._next_request_at = now
 
-    def _request_promise(self, member: Member) -> RequestPromise:
+    def _request_promise(self, member: Member) -> SendPromiseRequest:
         self._last_message_number += 1
         message = m.Promise(
-            self.database, member.incarnation, self._last_message_number, self.epoch, self.directory
+            self.database, member.incarnation, self._last_message_number, self.epoch, self.directory_id
         )
-        return RequestPromise(member, message)
+        return SendPromiseRequest(member, message)
 
     def _on_rejected(self, promised: int, now: float) -> None:
         if promised > self._highest_seen_epoch:
             self._highest_seen_epoch = promised
             self._next_attempt_at = (
-                now if self._is_first_rejection else now + RETRY_SECONDS * self._jitter_fraction
+                now if self._is_first_rejection else now + RETRY_DELAY_SECONDS * self._jitter_fraction
             )
             self._is_first_rejection = False
 
-    def _adopt(self, now: float) -> AdoptedLog | None:
+    def _try_adopt_log(self, now: float) -> AdoptedLog | None:
         source, best = max(
             self.promises.items(),
             key=lambda item: (
@@ -235,14 +242,14 @@ class Takeover:
         ):
             return None
         self.awaited_members = self._find_awaited_members()
-        if self.awaited_members and not self._may_adopt_without_absent(now):
+        if self.awaited_members and not self._may_adopt_without_absent_members(now):
             return None
         clocks = sorted(self._clock_offsets_us.values())
         clock_us = clocks[len(clocks) // 2] if clocks else None
-        self.adopted = AdoptedLog(
-            self.epoch, best.tail, committed, source, self.members, best.epochs, best.tail_us, clock_us
+        self.adopted_log = AdoptedLog(
+            self.epoch, best.tail, committed, source, self.members, best.epochs, best.tail_time_us, clock_us
         )
-        return self.adopted
+        return self.adopted_log
 
     def _followers_compatible_with(self, candidate: m.Promised) -> list[Member]:
         """Return the followers that could continue this log without dropping a committed entry that they hold.
@@ -260,37 +267,40 @@ class Takeover:
         ]
 
     def _find_awaited_members(self) -> tuple[Member, ...]:
-        verified = [member for member, one in self.promises.items() if one.unverified_seconds is None]
+        verified = [member for member, one in self.promises.items() if one.seconds_since_log_recovery is None]
         if not has_quorum_without(self.members, verified):
             return ()
         answered = {*self.promises, *self._members_without_log}
         return tuple(member for member in self.members.all_members if member not in answered)
 
-    def _may_adopt_without_absent(self, now: float) -> bool:
+    def _may_adopt_without_absent_members(self, now: float) -> bool:
         """Move the wait for members that have not replied to its next stage, if due.
 
         Return whether the wait is over.
         """
-        match self._wait:
-            case _WaitStage.FOR_MEMBERS:
+        match self._absent_member_wait_stage:
+            case _AbsentMemberWaitStage.WAITING_FOR_MEMBERS:
                 if self._member_wait_deadline is None:
                     self._member_wait_deadline = max(
-                        now + limits.RESTART_GRACE_SECONDS,
+                        now + limits.MIN_FOLLOWER_WAIT_AFTER_RESTART_SECONDS,
                         self._latest_follower_restart_at + limits.RESTART_WAIT_SECONDS,
                     )
                 if now >= self._member_wait_deadline and not self.awaits_required_position:
                     # Ask again: the evidence may come from a primary that took over after these promises.
-                    self._wait, self._highest_seen_epoch = _WaitStage.FOR_REQUIRED_ENTRY, self.epoch
-            case _WaitStage.FOR_REQUIRED_ENTRY:
+                    self._absent_member_wait_stage, self._highest_seen_epoch = (
+                        _AbsentMemberWaitStage.WAITING_FOR_REQUIRED_ENTRY,
+                        self.epoch,
+                    )
+            case _AbsentMemberWaitStage.WAITING_FOR_REQUIRED_ENTRY:
                 if not self.is_blocked_on_absent_members:
                     # A restored follower has forgotten its promises, so this epoch may have been used before. A gap
                     # lets the table of epochs tell the histories apart. It is random, as a lost history may have one.
-                    least, most = limits.MIN_SKIPPED_EPOCHS, limits.MAX_SKIPPED_EPOCHS
-                    self._wait, self._highest_seen_epoch = (
-                        _WaitStage.OVER,
+                    least, most = limits.MIN_TAKEOVER_EPOCH_JUMP, limits.MAX_TAKEOVER_EPOCH_JUMP
+                    self._absent_member_wait_stage, self._highest_seen_epoch = (
+                        _AbsentMemberWaitStage.FINISHED,
                         self.epoch + least + int((most - least) * self._jitter_fraction),
                     )
-            case _WaitStage.OVER:
+            case _AbsentMemberWaitStage.FINISHED:
                 if self._member_wait_deadline is None:
                     self._member_wait_deadline = now + limits.RESTART_WAIT_SECONDS
                 # A member that promised in an earlier attempt is only slower, and may hold the longest log.

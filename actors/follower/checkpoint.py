@@ -20,16 +20,16 @@ import msgspec
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.storage.files import FileSystem, translate_disk_full
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, StorageFull
 from raylite.policies.quorum import Members
-from raylite.policies.versions import check_stored
+from raylite.policies.versions import check_stored_version
 
-NAME = "checkpoint"
+FILE_NAME = "checkpoint"
 _TEMPORARY_FILE_NAME = "checkpoint.new"
 _MAGIC = b"RLJC"
 _VERSION = 1
-_FILE_HEADER = struct.Struct(">4sB3xI")
+_FILE_HEADER_STRUCT = struct.Struct(">4sB3xI")
 _EXTRA_RESERVED_BYTES = 64 << 10
 """The space that is reserved for the next checkpoint, in addition to twice the size of the current one."""
 
@@ -40,90 +40,94 @@ class ReplayStartRecord(enum.IntEnum):
     It is the first remaining record, the record of the follower's join, or the record that ends at the log's base.
     """
 
-    NOTHING = 0
-    JOINED = 1
-    BASE = 2
+    FIRST_RECORD = 0
+    JOIN_RECORD = 1
+    BASE_RECORD = 2
 
 
 class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
     """One database's state in a journal checkpoint.
 
-    Until the log has an initial membership, `members` is None and `position` is the start of an empty log.
+    Until the log has an initial membership, `members` is None and `base_position` is the start of an empty log.
     """
 
     database: str
     incarnation: str
-    promised: int
-    position: Bookmark
+    promised_epoch: int
+    base_position: Bookmark
     members: Members | None
-    epochs: tuple[tuple[int, int], ...]
-    time_us: int
-    awaited: ReplayStartRecord
-    discarded: bool
-    dropped: bool
+    epoch_table: tuple[tuple[int, int], ...]
+    base_time_us: int
+    replay_start_record: ReplayStartRecord
+    is_discarded_as_corrupt: bool
+    is_database_deleted: bool
 
     @property
-    def base(self) -> LogBase | None:
+    def log_base(self) -> LogBase | None:
         """The entry after which the log starts, or None if the log has no membership yet.
 
         Such a log starts at the beginning.
         """
-        return LogBase(self.position, self.members, self.epochs, self.time_us) if self.members else None
+        return (
+            LogBase(self.base_position, self.members, self.epoch_table, self.base_time_us)
+            if self.members
+            else None
+        )
 
 
-class LogState(Protocol):
+class PersistentLogState(Protocol):
     """The part of a follower's state for one database that the journal stores."""
 
     database: str
     incarnation: str
-    stored: StoredLog
-    discarded: bool
-    dropped: bool
+    stored_log: StoredLog
+    is_discarded_as_corrupt: bool
+    is_database_deleted: bool
 
     @property
-    def promised(self) -> int:
+    def promised_epoch(self) -> int:
         """The highest epoch that the follower has promised."""
         ...
 
 
-def make_checkpoint_entry(state: LogState, first: int) -> CheckpointEntry:
+def make_checkpoint_entry(state: PersistentLogState, first: int) -> CheckpointEntry:
     """Return the checkpoint entry for one database's log. `first` is the oldest journal segment that is kept.
 
     No chunk of the log may be in an older segment.
     """
-    stored, awaited = state.stored, ReplayStartRecord.NOTHING
-    if stored.join_segment >= first:
-        awaited = ReplayStartRecord.JOINED
-    elif stored.base_segment >= first and not state.discarded:
-        awaited = ReplayStartRecord.BASE
-    start = stored.start
-    position, members = stored.base, start.members if start else None
-    epochs, time_us = (start.epochs, start.time_us) if start else ((), 0)
+    stored, awaited = state.stored_log, ReplayStartRecord.FIRST_RECORD
+    if stored.join_record_segment >= first:
+        awaited = ReplayStartRecord.JOIN_RECORD
+    elif stored.base_record_segment >= first and not state.is_discarded_as_corrupt:
+        awaited = ReplayStartRecord.BASE_RECORD
+    start = stored.base_with_metadata
+    position, members = stored.base_position, start.members if start else None
+    epochs, time_us = (start.epoch_table, start.time_us) if start else ((), 0)
     return CheckpointEntry(
-        state.database, state.incarnation, state.promised, position, members, epochs, time_us, awaited,
-        state.discarded, state.dropped,
+        state.database, state.incarnation, state.promised_epoch, position, members, epochs, time_us, awaited,
+        state.is_discarded_as_corrupt, state.is_database_deleted,
     )  # fmt: skip
 
 
 def make_tombstone(database: str) -> CheckpointEntry:
     """Return the checkpoint entry of a deleted database, which records only that it stays deleted."""
     return CheckpointEntry(
-        database, "", 0, origin(database), None, (), 0, ReplayStartRecord.NOTHING, False, True
+        database, "", 0, initial_bookmark(database), None, (), 0, ReplayStartRecord.FIRST_RECORD, False, True
     )
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
     """The contents of the checkpoint file. Segments numbered below `first` are deleted, or about to be."""
 
-    first: int
-    databases: tuple[CheckpointEntry, ...]
+    first_segment: int
+    database_entries: tuple[CheckpointEntry, ...]
 
 
 class EncodedCheckpoint(msgspec.Struct, frozen=True, array_like=True):
     """A `Checkpoint` whose entries are already encoded. Both are stored as the same bytes."""
 
-    first: int
-    databases: list[msgspec.Raw]
+    first_segment: int
+    database_entries: list[msgspec.Raw]
 
 
 class CheckpointBuilder:
@@ -131,30 +135,30 @@ class CheckpointBuilder:
 
     def __init__(self) -> None:
         self._encoded_entries: dict[str, msgspec.Raw] = {}
-        self._changed: dict[str, LogState] = {}
+        self._changed_logs: dict[str, PersistentLogState] = {}
 
-    def changed(self, state: LogState) -> None:
+    def mark_log_changed(self, state: PersistentLogState) -> None:
         """Record that this log has changed, so that its entry is encoded again."""
-        self._changed[state.database] = state
+        self._changed_logs[state.database] = state
 
-    def deleted(self, database: str) -> None:
+    def mark_database_deleted(self, database: str) -> None:
         """Replace a database's entry with a tombstone."""
-        self._changed.pop(database, None)
-        self._encode(make_tombstone(database))
+        self._changed_logs.pop(database, None)
+        self._encode_entry(make_tombstone(database))
 
     def build(self, first: int) -> EncodedCheckpoint:
         """Return a checkpoint that replaces the journal segments before number `first`, which must never decrease."""
-        changed, self._changed = self._changed, {}
+        changed, self._changed_logs = self._changed_logs, {}
         for state in changed.values():
             entry = make_checkpoint_entry(state, first)
-            self._encode(entry)
+            self._encode_entry(entry)
             if (
-                entry.awaited is not ReplayStartRecord.NOTHING
+                entry.replay_start_record is not ReplayStartRecord.FIRST_RECORD
             ):  # the awaited record may be gone by the next checkpoint
-                self.changed(state)
+                self.mark_log_changed(state)
         return EncodedCheckpoint(first, [*self._encoded_entries.values()])
 
-    def _encode(self, entry: CheckpointEntry) -> None:
+    def _encode_entry(self, entry: CheckpointEntry) -> None:
         self._encoded_entries[entry.database] = msgspec.Raw(msgspec.msgpack.encode(entry))
 
 
@@ -170,15 +174,15 @@ def write(files: FileSystem, directory: Path, checkpoint: Checkpoint | EncodedCh
             files.fdatasync(descriptor)
         finally:
             files.close(descriptor)
-        files.rename(directory / _TEMPORARY_FILE_NAME, directory / NAME)
+        files.rename(directory / _TEMPORARY_FILE_NAME, directory / FILE_NAME)
     files.sync_directory(directory)
 
 
 def reserve_space(files: FileSystem, directory: Path) -> None:
     """Preallocate the next checkpoint file if possible. On a full disk, only a checkpoint can free space."""
     size = _EXTRA_RESERVED_BYTES
-    if NAME in files.names(directory):
-        descriptor = files.open(directory / NAME)
+    if FILE_NAME in files.list_directory(directory):
+        descriptor = files.open(directory / FILE_NAME)
         size += 2 * files.size(descriptor)
         files.close(descriptor)
     descriptor = files.open(directory / _TEMPORARY_FILE_NAME, create=True)
@@ -194,9 +198,9 @@ def read(files: FileSystem, directory: Path) -> Checkpoint | None:
 
     Without a checkpoint, the follower behaves as if it had never joined the databases that only the checkpoint listed.
     """
-    if NAME not in files.names(directory):
+    if FILE_NAME not in files.list_directory(directory):
         return None
-    descriptor = files.open(directory / NAME)
+    descriptor = files.open(directory / FILE_NAME)
     try:
         return decode(files.pread(descriptor, files.size(descriptor), 0))
     except (OSError, Corrupt):
@@ -208,7 +212,7 @@ def read(files: FileSystem, directory: Path) -> Checkpoint | None:
 def encode(checkpoint: Checkpoint | EncodedCheckpoint) -> bytes:
     """Return the contents of the checkpoint file, with its header."""
     payload = msgspec.msgpack.encode(checkpoint)
-    return _FILE_HEADER.pack(_MAGIC, _VERSION, _checksum(_VERSION, payload)) + payload
+    return _FILE_HEADER_STRUCT.pack(_MAGIC, _VERSION, _checksum(_VERSION, payload)) + payload
 
 
 def _checksum(version: int, payload: bytes) -> int:
@@ -221,19 +225,19 @@ def _checksum(version: int, payload: bytes) -> int:
 
 def decode(data: bytes) -> Checkpoint:
     """Decode a checkpoint file. Raise `Corrupt` if it is invalid, or `UnsupportedVersion`."""
-    if len(data) < _FILE_HEADER.size:
+    if len(data) < _FILE_HEADER_STRUCT.size:
         raise Corrupt(
             "the checkpoint file of a follower's journal", "header", f"file is truncated ({len(data)} bytes)"
         )
-    magic, version, checksum = _FILE_HEADER.unpack_from(data)
-    payload = data[_FILE_HEADER.size :]
+    magic, version, checksum = _FILE_HEADER_STRUCT.unpack_from(data)
+    payload = data[_FILE_HEADER_STRUCT.size :]
     if magic != _MAGIC or _checksum(version, payload) != checksum:
         raise Corrupt(
             "the checkpoint file of a follower's journal",
             "header",
             "unexpected magic number or checksum mismatch",
         )
-    check_stored("a journal checkpoint", version, _VERSION)
+    check_stored_version("a journal checkpoint", version, _VERSION)
     try:
         return msgspec.msgpack.decode(payload, type=Checkpoint)
     except (ValueError, RecursionError) as error:

@@ -21,7 +21,7 @@ from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.platform import log, progress, threads
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import ActorEnvironment
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import (
     UnusedDirectoryCleaner,
     remove_database_directories,
@@ -50,11 +50,11 @@ _MEMBERSHIP_CHECK_PAUSE_SECONDS = 0.25
 
 It keeps many such databases from overloading the registry.
 """
-TICK_SECONDS = m.MIN_LEASE_SECONDS / 20
+TICK_INTERVAL_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
-class Follower(Service):
-    """A follower actor. `_logs` is None until the journal is open, and `_open_error` holds the error, if any."""
+class Follower(ActorService):
+    """A follower actor. `_log_store` is None until the journal is open, and `_open_error` holds the error, if any."""
 
     def __init__(
         self,
@@ -70,8 +70,8 @@ class Follower(Service):
         `files` replaces the operating system's files as the journal's disk.
         """
         super().__init__(name, region, settings, surroundings)
-        self._directory, self._files = self.path(directory), files
-        self._logs: LogStore | None = None
+        self._journal_directory, self._file_system = self.data_subdirectory(directory), files
+        self._log_store: LogStore | None = None
         self._open_error: Error | None = None
         self._open_attempted_event = asyncio.Event()
         self._next_cold_storage_check_at, self._cold_storage_check_lock, self._cold_storage_problem = (
@@ -79,7 +79,7 @@ class Follower(Service):
             asyncio.Lock(),
             "",
         )
-        self.spawn(self._open())
+        self.spawn(self._open_journal_and_run())
 
     async def endpoint(self) -> Endpoint:
         """Return the follower's address, once the journal is open or the first attempt to open it has failed."""
@@ -89,16 +89,18 @@ class Follower(Service):
     async def prefetch(self, database_id: str) -> None:
         """Download a database for a primary that is about to move to this node. See `prefetch`."""
         await prefetch(
-            self.settings, database_id, self.path(primary_or_replica_directory(database_id, "primary"))
+            self.settings,
+            database_id,
+            self.data_subdirectory(primary_or_replica_directory(database_id, "primary")),
         )
 
-    async def observe(self, pid: int) -> progress.Progress:
+    async def observe(self, pid: int) -> progress.EventLoopHealth:
         """Return whether the event loop of the process `pid` on this node is stalled, and its CPU time."""
         return await progress.observe_event_loop(pid)
 
     # Requests
 
-    def handle(
+    def handle_request(
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
         """Handle a replication message. Messages are handled in order of arrival.
@@ -107,25 +109,25 @@ class Follower(Service):
         """
         if self.is_fenced:
             raise Unreachable(self.name, "the follower has stopped")
-        if self._logs is None:
+        if self._log_store is None:
             raise self._open_error or Unreachable(self.name, "the follower has not opened its journal yet")
         if isinstance(payload, m.CheckLogs):
-            return self._logs.check(payload)
-        if not isinstance(payload, m.ToFollower):
+            return self._log_store.find_missing_logs(payload)
+        if not isinstance(payload, m.FollowerRequest):
             raise Unreachable(self.name, f"a follower does not accept {type(payload).__name__} requests")
         match payload:
             case m.Drop():
-                return self._reply_after_removing_files(payload.database, self._logs.receive(payload))
+                return self._reply_after_removing_files(payload.database, self._log_store.receive(payload))
             case m.Compact() if boottime() >= self._next_cold_storage_check_at:
-                return self._compact(self._logs, payload)
+                return self._compact_log(self._log_store, payload)
             case _:
-                return self._logs.receive(payload)
+                return self._log_store.receive(payload)
 
-    async def _compact(self, logs: LogStore, payload: m.Compact) -> Payload | None:
+    async def _compact_log(self, logs: LogStore, payload: m.Compact) -> Payload | None:
         """Compact a log, after checking that this node can read cold storage. Raise if it cannot."""
         # One check at a time, because it may hang. The others wait: a hibernating primary asks only once.
         try:
-            async with asyncio.timeout(limits.LOG_READ_SECONDS):
+            async with asyncio.timeout(limits.LOG_READ_TIMEOUT_SECONDS):
                 await self._cold_storage_check_lock.acquire()
         except TimeoutError:
             reason = "the follower is still checking its access to cold storage"
@@ -159,29 +161,31 @@ class Follower(Service):
         answer = await _await_reply(reply)
         if isinstance(answer, m.Dropped):
             try:
-                await threads.run(remove_database_directories, self.path(os.path.join("databases", database)))
+                await threads.run_in_thread(
+                    remove_database_directories, self.data_subdirectory(os.path.join("databases", database))
+                )
             except Unreachable:
                 return m.NoSuchLog(database, 0, dropped=True)
-            await threads.run(remove_restored_files, self.path("past"), database)
+            await threads.run_in_thread(remove_restored_files, self.data_subdirectory("past"), database)
         return answer
 
     # The journal
 
-    async def _open(self) -> None:
+    async def _open_journal_and_run(self) -> None:
         """Open the journal, retrying while the disk is full, and then run the follower's periodic tasks.
 
         Everything recovered from the journal is durable. The journal is never opened if its directory has another
         owner, no owner or an unknown version. The follower then rejects all requests, and `status` says why.
         """
         owner = JournalOwner(self.name, self.settings.system_id)
-        while self._logs is None:
+        while self._log_store is None:
             try:
                 journal = await self._open_journal(owner)
-                self._logs = LogStore(
+                self._log_store = LogStore(
                     journal,
                     self.spawn,
-                    self.surroundings.crash,
-                    self.cork,
+                    self.environment.crash,
+                    self.write_batcher,
                     lease_seconds=self.settings.config.lease_seconds,
                 )
             except (ForeignDirectory, Corrupt, UnsupportedVersion) as error:
@@ -194,36 +198,40 @@ class Follower(Service):
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._open_error = None
         self._open_attempted_event.set()
-        self.spawn(self._report_silent_primaries(self._logs))
+        self.spawn(self._report_silent_primaries(self._log_store))
         self.spawn(self._remove_unused_directories())
         if self.settings.cold:  # without cold storage, no log is ever compacted
-            self.spawn(self._drop_obsolete_logs(self._logs))
-        await self._tick(self._logs)
+            self.spawn(self._drop_obsolete_logs(self._log_store))
+        await self._run_tick_loop(self._log_store)
 
     async def _open_journal(self, owner: JournalOwner) -> Journal:
         def work() -> Journal:
-            journal = Journal.open(self._directory, owner, self._files, segment_bytes=limits.SEGMENT_BYTES)
+            journal = Journal.open(
+                self._journal_directory, owner, self._file_system, segment_bytes=limits.SEGMENT_BYTES
+            )
             if kind := network_file_system_type(
-                self._directory
+                self._journal_directory
             ):  # this node may have joined after the startup check
-                log.write_event(log.Event("problem", format_network_warning(str(self.path("")), kind)))
+                log.write_event(
+                    log.Event("problem", format_network_warning(str(self.data_subdirectory("")), kind))
+                )
             return journal
 
-        return await threads.run(work, discard=Journal.close)
+        return await threads.run_in_thread(work, discard=Journal.close)
 
-    async def _tick(self, logs: LogStore) -> None:
+    async def _run_tick_loop(self, logs: LogStore) -> None:
         while True:
             logs.tick(boottime())
-            await asyncio.sleep(TICK_SECONDS)
+            await asyncio.sleep(TICK_INTERVAL_SECONDS)
 
     def _disk_space_problems(self) -> list[str]:
-        full = self._logs.full if self._logs else self._open_error
+        full = self._log_store.disk_full_error if self._log_store else self._open_error
         if full is not None:
             return [_describe_journal_problem(full)]
-        if self._logs is None or self._logs.has_space:
+        if self._log_store is None or self._log_store.has_space:
             return []
         return [
-            f"the disk of {self._directory} has no space for the next {limits.SEGMENT_BYTES >> 20} MiB of "
+            f"the disk of {self._journal_directory} has no space for the next {limits.SEGMENT_BYTES >> 20} MiB of "
             "the journal. A database rejects writes when fewer than a quorum of its followers have space. "
             f"{_FREE_SPACE_ADVICE}"
         ]
@@ -232,16 +240,18 @@ class Follower(Service):
         """Periodically report to the registry each primary that has sent no heartbeat for two lease periods.
 
         Only primaries that were active since this follower started are reported. If the registry's own primary is
-        silent, `Surroundings.report_silent` replaces it.
+        silent, `ActorEnvironment.report_unresponsive_primaries` replaces it.
         """
         gone: set[str] = set()
         lease_seconds = self.settings.config.lease_seconds
         while True:
             await asyncio.sleep(lease_seconds / 4)
             missed = logs.databases_with_silent_primary(boottime(), lease_seconds)
-            reported = [name for name in missed if name not in gone][: limits.DATABASES_PER_SILENCE_REPORT]
+            reported = [name for name in missed if name not in gone][
+                : limits.MAX_UNRESPONSIVE_PRIMARIES_PER_REPORT
+            ]
             if reported:
-                gone.update(await self.surroundings.peers.report_silent(reported))
+                gone.update(await self.environment.peers.report_unresponsive_primaries(reported))
                 await asyncio.sleep(lease_seconds)
 
     async def _drop_obsolete_logs(self, logs: LogStore) -> None:
@@ -253,12 +263,12 @@ class Follower(Service):
         while True:
             await asyncio.sleep(seconds / 4)
             leaderless = logs.leaderless_databases(boottime(), seconds)
-            for start in range(0, len(leaderless), limits.MEMBERSHIP_CHECK_DATABASES):
+            for start in range(0, len(leaderless), limits.DATABASES_PER_MEMBERSHIP_CHECK):
                 if self._cold_storage_problem:  # current members cannot compact without cold storage either
                     break
-                asked = leaderless[start : start + limits.MEMBERSHIP_CHECK_DATABASES]
+                asked = leaderless[start : start + limits.DATABASES_PER_MEMBERSHIP_CHECK]
                 with suppress(Error):  # the next round asks again
-                    for database in await self.surroundings.peers.registrar().former_memberships(
+                    for database in await self.environment.peers.internal_registry_proxy().former_memberships(
                         self.name, asked
                     ):
                         history = await asyncio.to_thread(self._read_archived_history, database)
@@ -271,21 +281,23 @@ class Follower(Service):
 
     async def _remove_unused_directories(self) -> None:
         """Periodically delete the unused files of former primaries and replicas, so that they do not fill the disk."""
-        leftovers = UnusedDirectoryCleaner(self.path("databases"))
+        leftovers = UnusedDirectoryCleaner(self.data_subdirectory("databases"))
         while True:
-            await threads.run(leftovers.remove, boottime(), limits.UNUSED_COPY_SECONDS)
+            await threads.run_in_thread(
+                leftovers.remove_unused_directories, boottime(), limits.UNUSED_COPY_SECONDS
+            )
             await asyncio.sleep(limits.UNUSED_COPY_SECONDS / 24)
 
     async def stop(self) -> None:
         """Stop serving, fsync the pending writes and close the journal."""
         await super().stop()
-        logs, self._logs = self._logs, None  # a second stop must not close the descriptors again
+        logs, self._log_store = self._log_store, None  # a second stop must not close the descriptors again
         if logs is not None:
             logs.close()
 
     async def status(self) -> ActorStatus:
         """Return the follower's state and problems."""
-        lost = self._logs.corrupt_database_ids if self._logs else []
+        lost = self._log_store.corrupt_database_ids if self._log_store else []
         damaged = [
             f"the follower discarded its corrupt log of database {database}. The log is rebuilt "
             "automatically from the other followers"
@@ -300,20 +312,22 @@ class Follower(Service):
             f"data loss: this former follower of database {database} holds committed log entries up to "
             f"{commit_position} that the database lacks. Run `raylite resolve NAME` to save the follower's state as a "
             "SQLite file"
-            for database, commit_position in (self._logs.conflicts.items() if self._logs else ())
+            for database, commit_position in (
+                self._log_store.conflicting_commits.items() if self._log_store else ()
+            )
         ]
-        problems = (*conflicts, *damaged, *unseen, *self._disk_space_problems(), *self.port_problems())
-        state = "storing" if self._logs is not None else "opening its journal"
+        problems = (*conflicts, *damaged, *unseen, *self._disk_space_problems(), *self.listen_port_errors())
+        state = "storing" if self._log_store is not None else "opening its journal"
         return ActorStatus(
             self.name,
             "follower",
             self.region,
             os.getpid(),
             state,
-            databases=self._logs.log_count if self._logs else 0,
+            databases=self._log_store.log_count if self._log_store else 0,
             problems=problems,
-            syncs=self._logs.journal.syncs if self._logs else 0,
-            sync_seconds=self._logs.journal.sync_seconds if self._logs else 0.0,
+            syncs=self._log_store.journal.fsync_count if self._log_store else 0,
+            sync_seconds=self._log_store.journal.total_fsync_seconds if self._log_store else 0.0,
         )
 
 

@@ -27,7 +27,7 @@ from raylite.actors.follower.checkpoint import (
     EncodedCheckpoint,
     ReplayStartRecord,
 )
-from raylite.actors.follower.ownership import JournalOwner, claim
+from raylite.actors.follower.ownership import JournalOwner, claim_journal_directory
 from raylite.actors.follower.records import (
     POSITION_BYTES,
     SALT_BYTES,
@@ -42,38 +42,38 @@ from raylite.actors.follower.recovery import (
     JournalRecovery,
     NewSegment,
     ValidRecord,
-    read_header,
+    read_segment_header,
     scan_segment,
 )
 from raylite.actors.follower.segment import FIRST_RECORD_OFFSET, OpenSegment, SegmentHeader
 from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime, describe_cause
+from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.storage.files import FileSystem, RealFileSystem
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
-from raylite.policies.limits import DIRECTORY_LOCK_SECONDS, SEGMENT_BYTES
+from raylite.policies.limits import DIRECTORY_LOCK_WAIT_SECONDS, SEGMENT_BYTES
 
 SEGMENT_RESERVE_DIVISOR = 64
 """Reserves the last 1/64 of a segment for small batches and compaction, in case the disk fills up."""
-SMALL_BATCH_BYTES = 1024
+MAX_SMALL_BATCH_BYTES = 1024
 """The largest batch of records that may use the space which each segment reserves for a full disk."""
 
 
 def new_salt() -> bytes:
     """Return a random salt for a new segment."""
-    return machine.here.token(SALT_BYTES)
+    return machine.current_machine.secure_random_bytes(SALT_BYTES)
 
 
 class Journal:
     """A follower's append-only log on disk, stored in segment files and shared by all of its databases.
 
     Attributes:
-        recovered: The state of each database when the journal was opened, by id. All of it is durable.
+        recovered_logs: The state of each database when the journal was opened, by id. All of it is durable.
         oldest_segment: The number of the oldest segment.
         newest_segment: The number of the segment that is being written.
         has_space: False if the latest attempt to allocate the next segment failed for lack of space.
-        syncs: The number of calls to `sync` so far.
-        sync_seconds: The total duration of those calls.
+        fsync_count: The number of calls to `sync` so far.
+        total_fsync_seconds: The total duration of those calls.
     """
 
     def __init__(
@@ -87,16 +87,16 @@ class Journal:
         segment_bytes: int,
         salt: Callable[[], bytes],
     ) -> None:
-        self.recovered: dict[str, RecoveredLog] = recovery.states
+        self.recovered_logs: dict[str, RecoveredLog] = recovery.recovered_logs
         self.oldest_segment = min(recovery.salts_by_segment)
-        self._files, self._directory, self._lock = files, directory, lock
-        self._salts, self._current = recovery.salts_by_segment, current
+        self._file_system, self._directory, self._lock_descriptor = files, directory, lock
+        self._salts_by_segment, self._current_segment = recovery.salts_by_segment, current
         self._segment_bytes, self._make_salt = segment_bytes, salt
         self.newest_segment, self.has_space = current.header.number, True
-        self._prepared = False
+        self._is_next_segment_preallocated = False
         self._last_scanned_range: tuple[UnindexedRange, StoredLog] | None = None
         self._failure_reason = ""
-        self.syncs, self.sync_seconds = 0, 0.0
+        self.fsync_count, self.total_fsync_seconds = 0, 0.0
 
     @classmethod
     def open(
@@ -106,7 +106,7 @@ class Journal:
         files: FileSystem | None = None,
         *,
         segment_bytes: int = SEGMENT_BYTES,
-        lock_seconds: float = DIRECTORY_LOCK_SECONDS,
+        lock_seconds: float = DIRECTORY_LOCK_WAIT_SECONDS,
         salt: Callable[[], bytes] = new_salt,
     ) -> Journal:
         """Open the journal in this directory, or create an empty one. This blocks while it reads all segments.
@@ -121,11 +121,13 @@ class Journal:
         files = files or RealFileSystem()
         recovery = JournalRecovery()
         with ExitStack() as undo:
-            lock = claim(files, directory, owner, lock_seconds)
+            lock = claim_journal_directory(files, directory, owner, lock_seconds)
             undo.callback(files.close, lock)
-            new_segment = recovery.run(files, directory, segments.numbers(files, directory), salt())
+            new_segment = recovery.run(
+                files, directory, segments.list_segment_numbers(files, directory), salt()
+            )
             log_checkpoint.remove_segments(files, directory, recovery.superseded_segment_paths)
-            if new_segment.last:
+            if new_segment.previous_segment_number:
                 _free_unused_space(files, directory, new_segment)
             if recovery.found_corruption:  # before the new segment records that logs are discarded
                 quarantine.quarantine_journal_files(files, directory)
@@ -145,7 +147,7 @@ class Journal:
     @property
     def has_unsynced_records(self) -> bool:
         """Whether a record that needs an fsync has been written since the last one. Commit positions need none."""
-        return self._current.required_sync_offset > self._current.synced
+        return self._current_segment.required_sync_offset > self._current_segment.synced_offset
 
     @property
     def needs_sync_mark(self) -> bool:
@@ -153,9 +155,9 @@ class Journal:
 
         Without one, recovery would mistake their corruption for a torn write.
         """
-        return self._current.needs_sync_mark
+        return self._current_segment.needs_sync_mark
 
-    def reserve(self, size: int, *, for_compaction: bool = False) -> None:
+    def reserve_space(self, size: int, *, for_compaction: bool = False) -> None:
         """Make sure that records totalling `size` bytes fit, by starting a new segment if necessary.
 
         On a full disk, the end of the segment is reserved for two uses. Small records, such as promises and commit
@@ -168,23 +170,26 @@ class Journal:
         if self._failure_reason:
             raise StorageFailed(str(self._directory), self._failure_reason)
         kept = (
-            self._current.capacity // SEGMENT_RESERVE_DIVISOR
-            if size > SMALL_BATCH_BYTES and not for_compaction
+            self._current_segment.capacity_bytes // SEGMENT_RESERVE_DIVISOR
+            if size > MAX_SMALL_BATCH_BYTES and not for_compaction
             else 0
         )
-        if size and not self._current.has_space_for(size + kept):
+        if size and not self._current_segment.has_space_for(size + kept):
             with self._mark_broken_on_error("journal write failed"):
                 self._rotate_segment(size)
 
     def write(self, records: Sequence[JournalRecord]) -> list[RecordLocation]:
-        """Append records and return their locations. They are durable after the next `sync`. Raises like `reserve`."""
+        """Append records and return their locations.
+
+        They are durable after the next `sync`. Raises like `reserve_space`.
+        """
         parts = [encode_record_fields(record) for record in records]
-        if not self._current.has_space_for(size := sum(one.size for one in parts)):
-            self.reserve(size)
+        if not self._current_segment.has_space_for(size := sum(one.size_bytes for one in parts)):
+            self.reserve_space(size)
         if self._failure_reason:
             raise StorageFailed(str(self._directory), self._failure_reason)
         try:
-            return self._current.append(parts) if parts else []
+            return self._current_segment.append(parts) if parts else []
         except OSError as error:
             raise self._mark_broken("journal write failed", error) from error
 
@@ -194,11 +199,11 @@ class Journal:
             raise StorageFailed(str(self._directory), self._failure_reason)
         began = boottime()
         try:
-            self._current.sync()
+            self._current_segment.sync()
         except OSError as error:
             raise self._mark_broken("journal fsync failed", error) from error
-        self.syncs += 1
-        self.sync_seconds += boottime() - began
+        self.fsync_count += 1
+        self.total_fsync_seconds += boottime() - began
 
     def write_sync_mark(self) -> None:
         """Fsync the pending records, then durably append a sync mark: a record which proves that they were fsynced.
@@ -207,26 +212,30 @@ class Journal:
         """
         with self._mark_broken_on_error("journal write or fsync failed"):
             if self.has_unsynced_records:
-                self._current.sync()  # a mark covers only earlier fsyncs, and there is space for just one
+                self._current_segment.sync()  # a mark covers only earlier fsyncs, and there is space for just one
             if self.needs_sync_mark:
-                self._current.append([SYNCED])
-                self._current.sync()
+                self._current_segment.append([SYNCED])
+                self._current_segment.sync()
 
     def prepare(self) -> None:
         """Preallocate the next segment if the current one is nearly full. Otherwise this is cheap.
 
         `has_space` tells whether the allocation succeeded. After a failure, every call tries again.
         """
-        if not self._prepared and (self._is_segment_nearly_full or not self.has_space):
+        if not self._is_next_segment_preallocated and (self._is_segment_nearly_full or not self.has_space):
             with self._mark_broken_on_error("journal preallocation failed"):
-                self._prepared = segments.prepare(self._files, self._directory, self._segment_bytes)
-            self.has_space = self._prepared
+                self._is_next_segment_preallocated = segments.preallocate_next_segment(
+                    self._file_system, self._directory, self._segment_bytes
+                )
+            self.has_space = self._is_next_segment_preallocated
 
     @property
     def _is_segment_nearly_full(self) -> bool:
-        return self._current.capacity - self._current.end < self._segment_bytes // 4
+        return (
+            self._current_segment.capacity_bytes - self._current_segment.end_offset < self._segment_bytes // 4
+        )
 
-    def read(self, location: RecordLocation) -> bytes:
+    def read_chunk(self, location: RecordLocation) -> bytes:
         """Return the encoded chunk at this location. Raise `Corrupt` if it differs from what was written."""
         return self.read_chunks([location])[0]
 
@@ -234,8 +243,8 @@ class Journal:
         """Return the encoded chunks at these locations. Raise `Corrupt` if any differs from what was written."""
         found: list[bytes] = []
         for segment, group in groupby(locations, key=lambda location: location.segment):
-            with self._opened(segment) as descriptor:
-                found += [self._read(descriptor, location) for location in group]
+            with self._open_segment_file(segment) as descriptor:
+                found += [self._read_chunk_record(descriptor, location) for location in group]
         return found
 
     def read_unindexed_chunks(
@@ -249,62 +258,66 @@ class Journal:
         if self._last_scanned_range is None or self._last_scanned_range[0] is not part:
             self._last_scanned_range = None
             try:
-                self._last_scanned_range = part, self._scan_range(database, part)
+                self._last_scanned_range = part, self._scan_unindexed_range(database, part)
             except FileNotFoundError as error:
                 raise Corrupt(
                     "a follower's journal",
-                    f"segments {part.first} to {part.last}",
+                    f"segments {part.first_segment} to {part.last_segment}",
                     "a segment file is missing",
                 ) from error
         log = self._last_scanned_range[1]
-        chosen = log.read(after, limit)
-        return None if chosen is None else self.read_chunks(log.index.record_locations[chosen])
+        chosen = log.chunk_slice_after(after, limit)
+        return None if chosen is None else self.read_chunks(log.log_index.record_locations[chosen])
 
-    def _scan_range(self, database: str, part: UnindexedRange) -> StoredLog:
+    def _scan_unindexed_range(self, database: str, part: UnindexedRange) -> StoredLog:
         """Rebuild the index of a range by replaying the database's records in its segments, including truncations."""
-        base, some = part.start, "an incarnation"
+        base, some = part.start_base, "an incarnation"
         state = RecoveredLog.from_checkpoint(
             CheckpointEntry(
-                database, some, 0, base.position, base.members, base.epochs, base.time_us,
-                ReplayStartRecord.NOTHING, False,
+                database, some, 0, base.position, base.members, base.epoch_table, base.time_us,
+                ReplayStartRecord.FIRST_RECORD, False,
                 False
             )
         )  # fmt: skip
-        for number in range(part.first, part.last + 1):
-            following = read_header(self._files, self._directory, number + 1)
-            for item in scan_segment(self._files, self._directory, number, following).items:
-                if isinstance(item, ValidRecord) and item.head.database == database:
-                    state.replay(
-                        item.head.kind,
+        for number in range(part.first_segment, part.last_segment + 1):
+            following = read_segment_header(self._file_system, self._directory, number + 1)
+            for item in scan_segment(
+                self._file_system, self._directory, number, following
+            ).records_and_invalid_ranges:
+                if isinstance(item, ValidRecord) and item.header.database == database:
+                    state.replay_record(
+                        item.header.kind,
                         item.payload,
-                        RecordLocation(number, item.start, item.head.end - item.start),
+                        RecordLocation(number, item.start_offset, item.header.end_offset - item.start_offset),
                     )
-        end = state.stored.index.find(part.end)
+        end = state.stored_log.log_index.count_chunks_through(part.end_position)
         if end is None:
             raise Corrupt(
                 "a follower's log",
                 f"database {database}",
-                f"log entry {part.end} is missing from the journal",
+                f"log entry {part.end_position} is missing from the journal",
             )
-        state.stored.index.truncate(end)
-        return state.stored
+        state.stored_log.log_index.truncate(end)
+        return state.stored_log
 
     def delete_segments(self, checkpoint: Checkpoint | EncodedCheckpoint) -> None:
         """Write the checkpoint file and delete the segments that it replaces. This is cheap if there are none.
 
         The checkpoint needs space too. If `StorageFull` is raised, nothing has changed.
         """
-        old = range(self.oldest_segment, checkpoint.first)
+        old = range(self.oldest_segment, checkpoint.first_segment)
         if not old:
             return
         with self._mark_broken_on_error("journal compaction failed"):
-            log_checkpoint.write(self._files, self._directory, checkpoint)
+            log_checkpoint.write(self._file_system, self._directory, checkpoint)
             paths = [
-                segments.segment_path(self._directory, number) for number in old if number in self._salts
+                segments.segment_path(self._directory, number)
+                for number in old
+                if number in self._salts_by_segment
             ]
-            log_checkpoint.remove_segments(self._files, self._directory, paths)
-            log_checkpoint.reserve_space(self._files, self._directory)
-        self.oldest_segment = checkpoint.first
+            log_checkpoint.remove_segments(self._file_system, self._directory, paths)
+            log_checkpoint.reserve_space(self._file_system, self._directory)
+        self.oldest_segment = checkpoint.first_segment
 
     def close(self) -> None:
         """Fsync the journal, write a sync mark and unlock the directory. No method may be called afterwards."""
@@ -312,52 +325,52 @@ class Journal:
             if not self._failure_reason:
                 self.write_sync_mark()
         finally:
-            self._current.close()
-            self._files.close(self._lock)
+            self._current_segment.close()
+            self._file_system.close(self._lock_descriptor)
 
     def _rotate_segment(self, size: int) -> None:
         """Continue in a new segment. The old one is fsynced first, so it can never have a torn tail."""
-        old = self._current
-        if old.synced < old.end:
+        old = self._current_segment
+        if old.synced_offset < old.end_offset:
             old.sync()
         header = SegmentHeader(
-            old.header.number + 1, self._make_salt(), old.header.number, old.end, old.databases
+            old.header.number + 1, self._make_salt(), old.header.number, old.end_offset, old.database_count
         )
-        needed = max(self._segment_bytes, FIRST_RECORD_OFFSET + size + SYNCED.size)
+        needed = max(self._segment_bytes, FIRST_RECORD_OFFSET + size + SYNCED.size_bytes)
         try:
-            descriptor = segments.create(self._files, self._directory, header, b"", [needed])
+            descriptor = segments.create(self._file_system, self._directory, header, b"", [needed])
         except StorageFull:
-            self.has_space = self._prepared = False
+            self.has_space = self._is_next_segment_preallocated = False
             raise
-        self._salts[header.number] = header.salt
-        self._current = OpenSegment(self._files, descriptor, header, set())
-        self.newest_segment, self.has_space, self._prepared = header.number, True, False
+        self._salts_by_segment[header.number] = header.salt
+        self._current_segment = OpenSegment(self._file_system, descriptor, header, set())
+        self.newest_segment, self.has_space, self._is_next_segment_preallocated = header.number, True, False
         old.close()
 
-    def _read(self, descriptor: int, location: RecordLocation) -> bytes:
-        data = memoryview(self._files.pread(descriptor, location.size, location.offset))
-        head = decode_record_header(data, 0, location.offset, self._salts[location.segment])
-        if head is None or head.kind != RecordKind.CHUNK or head.end - head.start != len(data):
+    def _read_chunk_record(self, descriptor: int, location: RecordLocation) -> bytes:
+        data = memoryview(self._file_system.pread(descriptor, location.size_bytes, location.offset))
+        head = decode_record_header(data, 0, location.offset, self._salts_by_segment[location.segment])
+        if head is None or head.kind != RecordKind.CHUNK or head.end_offset - head.start_offset != len(data):
             raise _corrupt_record_error(location, "invalid record header")
-        payload = data[head.payload - head.start :]
-        if zlib.crc32(payload) != head.checksum:
+        payload = data[head.payload_offset - head.start_offset :]
+        if zlib.crc32(payload) != head.payload_checksum:
             raise _corrupt_record_error(location, "checksum mismatch")
         return bytes(payload[POSITION_BYTES:])
 
     @contextmanager
-    def _opened(self, segment: int) -> Generator[int]:
+    def _open_segment_file(self, segment: int) -> Generator[int]:
         try:
-            descriptor = self._files.open(segments.segment_path(self._directory, segment))
+            descriptor = self._file_system.open(segments.segment_path(self._directory, segment))
         except FileNotFoundError as error:
             raise Corrupt("a follower's journal", f"segment {segment}", "segment file is missing") from error
         try:
             yield descriptor
         except OSError as error:
             raise Corrupt(
-                "a follower's journal", f"segment {segment}", f"read failed: {describe_cause(error)}"
+                "a follower's journal", f"segment {segment}", f"read failed: {describe_exception(error)}"
             ) from error
         finally:
-            self._files.close(descriptor)
+            self._file_system.close(descriptor)
 
     @contextmanager
     def _mark_broken_on_error(self, what: str) -> Generator[None]:
@@ -373,7 +386,7 @@ class Journal:
 
         Only recovery at the next start can tell which writes reached the disk.
         """
-        self._failure_reason = f"{what}: {describe_cause(error)}"
+        self._failure_reason = f"{what}: {describe_exception(error)}"
         return StorageFailed(str(self._directory), self._failure_reason)
 
 
@@ -385,16 +398,18 @@ def _create_first_segment(
     files: FileSystem, directory: Path, new_segment: NewSegment, segment_bytes: int
 ) -> OpenSegment:
     """Durably create the first segment after recovery. On a full disk it is smaller, so that reads still work."""
-    least = FIRST_RECORD_OFFSET + len(new_segment.body)
+    least = FIRST_RECORD_OFFSET + len(new_segment.encoded_records)
     sizes = [segment_bytes >> shift for shift in range(0, 12, 2) if segment_bytes >> shift > least]
-    descriptor = segments.create(files, directory, new_segment.header, new_segment.body, [*sizes, least])
-    return OpenSegment(files, descriptor, new_segment.header, set(new_segment.databases))
+    descriptor = segments.create(
+        files, directory, new_segment.header, new_segment.encoded_records, [*sizes, least]
+    )
+    return OpenSegment(files, descriptor, new_segment.header, set(new_segment.database_ids))
 
 
 def _free_unused_space(files: FileSystem, directory: Path, new_segment: NewSegment) -> None:
     """Free the preallocated space after the last valid record of the previous segment, which is now read-only."""
-    descriptor = files.open(segments.segment_path(directory, new_segment.last))
+    descriptor = files.open(segments.segment_path(directory, new_segment.previous_segment_number))
     try:
-        files.truncate(descriptor, new_segment.last_end)
+        files.truncate(descriptor, new_segment.previous_segment_end_offset)
     finally:
         files.close(descriptor)

@@ -20,24 +20,29 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
-    StoreBase,
     StoreChunk,
-    StoreCommitted,
-    StoreDiscarded,
-    StoreDropped,
+    StoreCommitPosition,
+    StoreDatabaseDeleted,
+    StoreLogBase,
+    StoreLogDiscarded,
 )
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.follower.checkpoint import CheckpointBuilder
-from raylite.actors.follower.journal import SMALL_BATCH_BYTES, Journal
+from raylite.actors.follower.journal import MAX_SMALL_BATCH_BYTES, Journal
 from raylite.actors.follower.pins import SegmentPins
-from raylite.actors.follower.records import POSITION_BYTES, RECORD_HEADER_BYTES, JournalRecord, StoreJoined
+from raylite.actors.follower.records import (
+    POSITION_BYTES,
+    RECORD_HEADER_BYTES,
+    JournalRecord,
+    StoreFollowerJoined,
+)
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.service.service import SpawnTask
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import DeferredReply, WriteBatcher
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
     Corrupt,
@@ -45,29 +50,29 @@ from raylite.policies.errors import (
     StorageFailed,
     StorageFull,
 )
-from raylite.policies.query import to_failure
+from raylite.policies.query import error_to_failure
 
 CrashCallback = Callable[[BaseException], None]
 """A function that ends the process after a disk failure, so that recovery can find out which writes were stored."""
-_REPLY_EFFECT_TYPES = (core.SendReply, core.ReadIndexed, core.ReadUnindexed)
-_MAX_EXTRA_RECORDS = 4
+_REPLY_EFFECT_TYPES = (core.SendReply, core.ReadIndexedChunks, core.ReadUnindexedChunks)
+_MAX_NON_CHUNK_RECORDS_PER_REQUEST = 4
 """The maximum number of records that a request writes in addition to its chunks."""
 
 
 class LogStore:
     """The logs of all databases on one follower. It handles their replication messages and writes them to one journal.
 
-    Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal. `_waiting`
-    lists the databases with a deferred promise, so that a tick skips all others. `_deleted_databases` lists deleted
-    databases.
+    Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal.
+    `_databases_with_deferred_promise` lists the databases with a deferred promise, so that a tick skips all others.
+    `_deleted_databases` lists deleted databases.
 
     Most logs are idle, so periodic work never scans `_logs`. It uses `_segment_pins`, `_checkpoint_builder` and three
     subsets: `_indexed_logs` has every log with chunks in memory, `_logs_expecting_heartbeats` every log that expects
     heartbeats, and `_corrupt_logs_by_id` every discarded log.
 
     Attributes:
-        full: The latest out-of-space error, or None once there is space again.
-        conflicts: The commit positions of the logs that `drop_obsolete_log` has kept, by database.
+        disk_full_error: The latest out-of-space error, or None once there is space again.
+        conflicting_commits: The commit positions of the logs that `drop_obsolete_log` has kept, by database.
     """
 
     def __init__(
@@ -75,50 +80,59 @@ class LogStore:
         journal: Journal,
         spawn: SpawnTask,
         crash: CrashCallback,
-        cork: WriteBatcher,
+        write_batcher: WriteBatcher,
         *,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
         """Start with the logs that the journal recovered from disk, all of which are durable."""
-        self.full: Error | None = None
-        self.journal, self._spawn, self._on_failure, self._cork = journal, spawn, crash, cork
+        self.disk_full_error: Error | None = None
+        self.journal, self._spawn_task, self._on_fatal_error, self._write_batcher = (
+            journal,
+            spawn,
+            crash,
+            write_batcher,
+        )
         self._fatal_error: Error | None = None
         self._lease_seconds = lease_seconds
         self._logs = {
             database: core.FollowerLog(
                 database,
                 found.incarnation,
-                found.stored,
-                promised=found.promised,
-                discarded=found.discarded,
+                found.stored_log,
+                promised=found.promised_epoch,
+                discarded=found.is_discarded_as_corrupt,
                 recovered=True,
                 started=boottime(),
                 lease_seconds=lease_seconds,
             )
-            for database, found in journal.recovered.items()
-            if (found.incarnation or found.discarded) and not found.dropped
+            for database, found in journal.recovered_logs.items()
+            if (found.incarnation or found.is_discarded_as_corrupt) and not found.is_database_deleted
         }
-        self._deleted_databases = {one: None for one, found in journal.recovered.items() if found.dropped}
-        journal.recovered.clear()
-        self._indexed_logs = {name: log for name, log in self._logs.items() if log.index.record_locations}
-        self._corrupt_logs_by_id = {name: log for name, log in self._logs.items() if log.discarded}
+        self._deleted_databases = {
+            one: None for one, found in journal.recovered_logs.items() if found.is_database_deleted
+        }
+        journal.recovered_logs.clear()
+        self._indexed_logs = {name: log for name, log in self._logs.items() if log.log_index.record_locations}
+        self._corrupt_logs_by_id = {
+            name: log for name, log in self._logs.items() if log.is_discarded_as_corrupt
+        }
         self._logs_expecting_heartbeats: dict[str, core.FollowerLog] = {}
         self._segment_pins, self._checkpoint_builder = SegmentPins(), CheckpointBuilder()
         for log in self._logs.values():
-            self._changed(log)
+            self._on_log_changed(log)
         for database in self._deleted_databases:
-            self._checkpoint_builder.deleted(database)
+            self._checkpoint_builder.mark_database_deleted(database)
         self._checkpoint_builder.build(
             journal.oldest_segment
         )  # later, encoding all entries would delay requests
-        self.conflicts: dict[str, Bookmark] = {}
-        self._waiting: set[str] = set()
+        self.conflicting_commits: dict[str, Bookmark] = {}
+        self._databases_with_deferred_promise: set[str] = set()
         self._replies_awaiting_fsync: list[tuple[DeferredReply[Payload], Payload]] = []
         self._loop = asyncio.get_running_loop()
-        self._is_commit_scheduled = self._has_written_since_tick = False
-        self._newest_seen_segment, self._may_free_segments = journal.newest_segment, True
+        self._is_group_commit_scheduled = self._has_written_since_tick = False
+        self._newest_seen_segment, self._may_have_deletable_segments = journal.newest_segment, True
         self._next_segment_deletion_at = self._next_preallocation_at = 0.0
-        self._scan_lock = asyncio.Lock()
+        self._segment_scan_lock = asyncio.Lock()
 
     @property
     def has_space(self) -> bool:
@@ -154,9 +168,10 @@ class LogStore:
         return [
             database
             for database in chain(
-                sorted(self._corrupt_logs_by_id), self._segment_pins.before(self.journal.newest_segment)
+                sorted(self._corrupt_logs_by_id),
+                self._segment_pins.databases_pinning_before(self.journal.newest_segment),
             )
-            if self.is_leaderless(database, now, seconds) and database not in self.conflicts
+            if self.is_leaderless(database, now, seconds) and database not in self.conflicting_commits
         ]
 
     def drop_obsolete_log(self, database: str, history: LogHistory | None = None) -> None:
@@ -166,24 +181,24 @@ class LogStore:
         """
         log = self._logs[database]
         if history is not None and log.conflicts_with(history):
-            self.conflicts[database] = log.committed
+            self.conflicting_commits[database] = log.commit_position
             return
-        self.journal.reserve(SMALL_BATCH_BYTES)
-        self._join(database)
+        self.journal.reserve_space(MAX_SMALL_BATCH_BYTES)
+        self._create_log_incarnation(database)
 
-    def check(self, payload: m.CheckLogs) -> m.MissingLogs:
+    def find_missing_logs(self, payload: m.CheckLogs) -> m.MissingLogs:
         """Report which of the logs in a `CheckLogs` request this follower lacks, or has in another state.
 
         Does no I/O.
         """
-        positions = chain(payload.committed, repeat(None))
+        positions = chain(payload.expected_commit_positions, repeat(None))
         lacking = (
             name
-            for (name, incarnation), committed in zip(payload.incarnations, positions, strict=False)
+            for (name, incarnation), committed in zip(payload.expected_incarnations, positions, strict=False)
             if (log := self._logs.get(name)) is None
-            or log.discarded
+            or log.is_discarded_as_corrupt
             or log.incarnation != incarnation
-            or committed not in (None, log.committed)
+            or committed not in (None, log.commit_position)
         )
         return m.MissingLogs("", tuple(lacking))
 
@@ -192,7 +207,7 @@ class LogStore:
         log = self._logs.get(database)
         return log is not None and log.leaderless_seconds(now) >= seconds
 
-    def receive(self, payload: m.ToFollower) -> Payload | DeferredReply[Payload]:
+    def receive(self, payload: m.FollowerRequest) -> Payload | DeferredReply[Payload]:
         """Handle a replication message. The reply is sent after the next fsync. Raises `StorageFailed`."""
         if self._fatal_error is not None:
             raise self._fatal_error
@@ -204,35 +219,35 @@ class LogStore:
             )  # the deletion may not be fsynced yet
             return reply
         try:
-            self.journal.reserve(
+            self.journal.reserve_space(
                 _max_bytes_written(payload, log), for_compaction=isinstance(payload, m.Compact)
             )
             if log is None and not self.journal.has_space:
-                return to_failure(
-                    self.full
+                return error_to_failure(
+                    self.disk_full_error
                     or StorageFull(
                         "the follower's disk",
                         "there is no space for another segment file of the follower's journal",
                     )
                 )
             if log is None or (isinstance(payload, m.Join) and log.needs_new_incarnation(payload)):
-                self._queue_reply(reply, self._join(payload.database))
+                self._queue_reply(reply, self._create_log_incarnation(payload.database))
             else:
-                log.has_space, log.wall_us = self.journal.has_space, wall_us()
-                self._carry_out(log, log.receive(payload, reply, boottime()))
+                log.has_disk_space, log.wall_clock_us = self.journal.has_space, wall_us()
+                self._apply_effects(log, log.receive(payload, reply, boottime()))
                 if isinstance(payload, m.Append) and not payload.on_demand:
                     self._logs_expecting_heartbeats[log.database] = log
                 elif isinstance(payload, m.Promise) and log.has_deferred_promise:
-                    self._waiting.add(log.database)
+                    self._databases_with_deferred_promise.add(log.database)
         except StorageFull as error:
-            self.full = error
-            return core.disk_full_reply(payload) or to_failure(error)
+            self.disk_full_error = error
+            return core.disk_full_reply(payload) or error_to_failure(error)
         except StorageFailed as error:
             self._crash(error)
             raise
         return reply
 
-    def _reply_for_missing_log(self, payload: m.ToFollower) -> Payload:
+    def _reply_for_missing_log(self, payload: m.FollowerRequest) -> Payload:
         if isinstance(payload, m.Drop):
             return m.Dropped(payload.database)
         is_deleted = payload.database in self._deleted_databases
@@ -242,34 +257,34 @@ class LogStore:
         """Answer the deferred promise requests that are due, and maintain the journal. Raises `StorageFailed`."""
         if self._fatal_error is not None:
             return
-        for database in sorted(self._waiting):
+        for database in sorted(self._databases_with_deferred_promise):
             log = self._logs[database]
             with suppress(StorageFull):  # the request stays deferred
-                self.journal.reserve(SMALL_BATCH_BYTES)
-                log.wall_us = wall_us()
-                self._carry_out(log, log.tick(now))
+                self.journal.reserve_space(MAX_SMALL_BATCH_BYTES)
+                log.wall_clock_us = wall_us()
+                self._apply_effects(log, log.tick(now))
             if not log.has_deferred_promise:
-                self._waiting.discard(database)
+                self._databases_with_deferred_promise.discard(database)
         if not self._has_written_since_tick:
             self.journal.write_sync_mark()
         self._has_written_since_tick = False
         if self.journal.newest_segment > self._newest_seen_segment:
             self._newest_seen_segment = self.journal.newest_segment
             for log in self._indexed_logs.values():
-                log.stored.unindex_before_segment(
+                log.stored_log.unindex_before_segment(
                     self._newest_seen_segment - limits.JOURNAL_INDEXED_SEGMENTS + 1
                 )
             self._indexed_logs = {
-                name: log for name, log in self._indexed_logs.items() if log.index.record_locations
+                name: log for name, log in self._indexed_logs.items() if log.log_index.record_locations
             }
         if self.journal.has_space or now >= self._next_preallocation_at:
             self.journal.prepare()
             self._next_preallocation_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
-            self.full = None if self.journal.has_space else self.full
-        if self._may_free_segments and now >= self._next_segment_deletion_at:
-            self._may_free_segments, self._next_segment_deletion_at = (
+            self.disk_full_error = None if self.journal.has_space else self.disk_full_error
+        if self._may_have_deletable_segments and now >= self._next_segment_deletion_at:
+            self._may_have_deletable_segments, self._next_segment_deletion_at = (
                 False,
-                now + limits.JOURNAL_DISCARD_SECONDS,
+                now + limits.JOURNAL_CLEANUP_INTERVAL_SECONDS,
             )
             self._delete_segments()
 
@@ -282,32 +297,32 @@ class LogStore:
             try:
                 self.journal.delete_segments(self._checkpoint_builder.build(first))
             except StorageFull:
-                self._may_free_segments = True  # retry later, with a new checkpoint
+                self._may_have_deletable_segments = True  # retry later, with a new checkpoint
 
-    def _changed(self, log: core.FollowerLog) -> None:
-        self._segment_pins.move(log.database, log.stored.oldest_segment)
-        self._checkpoint_builder.changed(log)
+    def _on_log_changed(self, log: core.FollowerLog) -> None:
+        self._segment_pins.set_oldest_segment(log.database, log.stored_log.oldest_segment)
+        self._checkpoint_builder.mark_log_changed(log)
 
     def close(self) -> None:
         """Fsync the pending writes, send their replies and close the journal."""
-        self._commit()
+        self._fsync_and_send_replies()
         self.journal.close()
 
-    def _join(self, database: str) -> m.Joined:
+    def _create_log_incarnation(self, database: str) -> m.Joined:
         """Create an empty log for the database under a new random incarnation id. It replaces any earlier log."""
         incarnation = token_hex(8)
-        self.conflicts.pop(database, None)
-        (location,) = self.journal.write([JournalRecord(database, StoreJoined(incarnation))])
+        self.conflicting_commits.pop(database, None)
+        (location,) = self.journal.write([JournalRecord(database, StoreFollowerJoined(incarnation))])
         self._untrack_log(database)
-        held = StoredLog(LogIndex(origin(database), None), join_segment=location.segment)
+        held = StoredLog(LogIndex(initial_bookmark(database), None), join_segment=location.segment)
         self._logs[database] = core.FollowerLog(
             database, incarnation, held, started=boottime(), lease_seconds=self._lease_seconds
         )
-        self._changed(self._logs[database])
-        self._may_free_segments = True
+        self._on_log_changed(self._logs[database])
+        self._may_have_deletable_segments = True
         return m.Joined(database, incarnation)
 
-    def _carry_out(self, log: core.FollowerLog, effects: Sequence[core.Effect]) -> None:
+    def _apply_effects(self, log: core.FollowerLog, effects: Sequence[core.Effect]) -> None:
         """Write a request's changes to the journal, and queue its replies until those changes are durable."""
         records = [
             JournalRecord(log.database, one) for one in effects if not isinstance(one, _REPLY_EFFECT_TYPES)
@@ -317,61 +332,64 @@ class LogStore:
             try:
                 locations = self.journal.write(records)
             except StorageFull as error:
-                if any(not isinstance(record.change, StoreCommitted) for record in records):
+                if any(not isinstance(record.change, StoreCommitPosition) for record in records):
                     self._crash(error)  # a bug: too little was reserved, and memory is ahead of the journal
                     raise
                 records, locations = [], []  # an older commit position is still correct
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StoreChunk):
-                    log.stored.index.record_locations.append(location)
+                    log.stored_log.log_index.record_locations.append(location)
                     self._indexed_logs[log.database] = log
-                elif isinstance(record.change, StoreBase):
-                    log.stored.base_segment, self._may_free_segments = location.segment, True
-                elif isinstance(record.change, StoreDropped | StoreDiscarded):
-                    self._may_free_segments = True
+                elif isinstance(record.change, StoreLogBase):
+                    log.stored_log.base_record_segment, self._may_have_deletable_segments = (
+                        location.segment,
+                        True,
+                    )
+                elif isinstance(record.change, StoreDatabaseDeleted | StoreLogDiscarded):
+                    self._may_have_deletable_segments = True
                     self._on_log_dropped_or_discarded(log)
-            if not log.dropped:
-                self._changed(log)
+            if not log.is_database_deleted:
+                self._on_log_changed(log)
         for effect in effects:  # a failed write has raised above, so it sends no reply
             if isinstance(effect, core.SendReply):
-                self._queue_reply(cast("DeferredReply[Payload]", effect.to), effect.message)
-            elif isinstance(effect, core.ReadIndexed):
-                self._spawn(self._read_indexed(log, effect))
-            elif isinstance(effect, core.ReadUnindexed):
-                self._spawn(self._read_unindexed(log, effect))
+                self._queue_reply(cast("DeferredReply[Payload]", effect.reply_to), effect.message)
+            elif isinstance(effect, core.ReadIndexedChunks):
+                self._spawn_task(self._read_indexed_chunks(log, effect))
+            elif isinstance(effect, core.ReadUnindexedChunks):
+                self._spawn_task(self._read_unindexed_chunks(log, effect))
 
     def _on_log_dropped_or_discarded(self, log: core.FollowerLog) -> None:
         """Replace the log of a deleted database with a tombstone, or list a discarded log as corrupt."""
-        if not log.dropped:
+        if not log.is_database_deleted:
             self._corrupt_logs_by_id[log.database] = log
         else:
             self._untrack_log(log.database)
             del self._logs[log.database]
-            self.conflicts.pop(log.database, None)
-            self._waiting.discard(log.database)
+            self.conflicting_commits.pop(log.database, None)
+            self._databases_with_deferred_promise.discard(log.database)
             self._deleted_databases[log.database] = None
-            self._checkpoint_builder.deleted(log.database)
+            self._checkpoint_builder.mark_database_deleted(log.database)
 
     def _untrack_log(self, database: str) -> None:
-        self._segment_pins.move(database, None)
+        self._segment_pins.set_oldest_segment(database, None)
         for subset in (self._indexed_logs, self._logs_expecting_heartbeats, self._corrupt_logs_by_id):
             subset.pop(database, None)
 
     def _crash(self, error: Error) -> None:
         """Crash the follower. Under `raylite.local()` the call returns, but nothing may be acknowledged afterwards."""
         self._fatal_error = error
-        self._on_failure(error)
+        self._on_fatal_error(error)
 
     def _queue_reply(self, reply: DeferredReply[Payload], message: Payload) -> None:
         """Queue a reply for the fsync at the end of this iteration of the event loop."""
         self._replies_awaiting_fsync.append((reply, message))
-        if not self._is_commit_scheduled:
-            self._is_commit_scheduled = True
-            self._loop.call_soon(self._commit)
+        if not self._is_group_commit_scheduled:
+            self._is_group_commit_scheduled = True
+            self._loop.call_soon(self._fsync_and_send_replies)
 
-    def _commit(self) -> None:
+    def _fsync_and_send_replies(self) -> None:
         """Fsync the journal and send the queued replies. If the fsync fails, crash without replying."""
-        replies, self._replies_awaiting_fsync, self._is_commit_scheduled = (
+        replies, self._replies_awaiting_fsync, self._is_group_commit_scheduled = (
             self._replies_awaiting_fsync,
             [],
             False,
@@ -386,67 +404,87 @@ class LogStore:
             return
         for reply, message in replies:
             reply.resolve(message)
-        self._cork.flush()
+        self._write_batcher.flush()
 
     # Reading
 
-    async def _read_indexed(self, log: core.FollowerLog, effect: core.ReadIndexed) -> None:
-        await self._read(log, effect, partial(self.journal.read_chunks, effect.locations))
+    async def _read_indexed_chunks(self, log: core.FollowerLog, effect: core.ReadIndexedChunks) -> None:
+        await self._read_chunks_and_reply(
+            log, effect, partial(self.journal.read_chunks, effect.record_locations)
+        )
 
-    async def _read_unindexed(self, log: core.FollowerLog, effect: core.ReadUnindexed) -> None:
+    async def _read_unindexed_chunks(self, log: core.FollowerLog, effect: core.ReadUnindexedChunks) -> None:
         """Answer a request for old chunks that are no longer indexed in memory, by scanning their journal segments.
 
         Such reads run one at a time, because each loads a segment into memory.
         """
-        async with self._scan_lock:
-            part = log.stored.unindexed_range_after(effect.after)
+        async with self._segment_scan_lock:
+            part = log.stored_log.unindexed_range_after(effect.after_position)
             if part is None:
                 self._queue_reply(
-                    cast("DeferredReply[Payload]", effect.to), log.position_not_found_reply(effect.after)
+                    cast("DeferredReply[Payload]", effect.reply_to),
+                    log.position_not_found_reply(effect.after_position),
                 )
                 return
-            await self._read(
+            await self._read_chunks_and_reply(
                 log,
                 effect,
-                partial(self.journal.read_unindexed_chunks, log.database, part, effect.after, effect.limit),
+                partial(
+                    self.journal.read_unindexed_chunks,
+                    log.database,
+                    part,
+                    effect.after_position,
+                    effect.max_bytes,
+                ),
             )
 
-    async def _read(
+    async def _read_chunks_and_reply(
         self,
         log: core.FollowerLog,
-        effect: core.ReadIndexed | core.ReadUnindexed,
+        effect: core.ReadIndexedChunks | core.ReadUnindexedChunks,
         read: Callable[[], list[bytes] | None],
     ) -> None:
         """Call `read` on a thread, and reply with the chunks that it returns."""
         try:
-            chunks = await threads.run(read)
+            chunks = await threads.run_in_thread(read)
         except Corrupt as error:
-            is_held = effect.after == log.base or effect.after.sequence > log.base.sequence
-            if is_held and not (log.dropped or log.discarded):
+            is_held = (
+                effect.after_position == log.base_position
+                or effect.after_position.sequence > log.base_position.sequence
+            )
+            if is_held and not (log.is_database_deleted or log.is_discarded_as_corrupt):
                 self._crash(error)
                 return
             chunks = None  # the range was compacted during the read
         answer = (
-            log.position_not_found_reply(effect.after)
+            log.position_not_found_reply(effect.after_position)
             if chunks is None
-            else m.Chunks(log.database, effect.after, chunks, effect.tail, effect.committed)
+            else m.Chunks(
+                log.database,
+                effect.after_position,
+                chunks,
+                effect.last_entry_position,
+                effect.commit_position,
+            )
         )
-        self._queue_reply(cast("DeferredReply[Payload]", effect.to), answer)
+        self._queue_reply(cast("DeferredReply[Payload]", effect.reply_to), answer)
 
 
-def _max_bytes_written(payload: m.ToFollower, log: core.FollowerLog | None) -> int:
+def _max_bytes_written(payload: m.FollowerRequest, log: core.FollowerLog | None) -> int:
     """Return an upper bound on the bytes that a request writes, not counting a lone commit position."""
     record = RECORD_HEADER_BYTES + len(payload.database.encode()) + POSITION_BYTES
     match payload:
-        case m.Append() if payload.chunks or (log and payload.epoch > log.promise_state.promised):
-            return record * (_MAX_EXTRA_RECORDS + len(payload.chunks)) + sum(map(len, payload.chunks))
+        case m.Append() if payload.chunks or (log and payload.epoch > log.promise_state.promised_epoch):
+            return record * (_MAX_NON_CHUNK_RECORDS_PER_REQUEST + len(payload.chunks)) + sum(
+                map(len, payload.chunks)
+            )
         case m.Append() | m.InspectLog() | m.ReadChunks():
             return 0
         case m.Bootstrap() | m.Rebase():
-            return record * _MAX_EXTRA_RECORDS + len(msgspec.msgpack.encode(payload))
+            return record * _MAX_NON_CHUNK_RECORDS_PER_REQUEST + len(msgspec.msgpack.encode(payload))
         case m.Compact() if log:
-            return record * _MAX_EXTRA_RECORDS + 2 * len(
-                msgspec.msgpack.encode((log.index.members, log.index.epochs))
+            return record * _MAX_NON_CHUNK_RECORDS_PER_REQUEST + 2 * len(
+                msgspec.msgpack.encode((log.log_index.members, log.log_index.epoch_table))
             )
         case _:
-            return record * _MAX_EXTRA_RECORDS
+            return record * _MAX_NON_CHUNK_RECORDS_PER_REQUEST

@@ -31,7 +31,7 @@ class JournalOwner(msgspec.Struct, frozen=True):
         return f"{self.follower} of system {self.system_id}"
 
 
-def claim(files: FileSystem, directory: Path, owner: JournalOwner, seconds: float) -> int:
+def claim_journal_directory(files: FileSystem, directory: Path, owner: JournalOwner, seconds: float) -> int:
     """Lock the directory and return the lock's descriptor. An empty directory is durably assigned to `owner`.
 
     Raises:
@@ -60,7 +60,7 @@ def _lock_and_check_owner(files: FileSystem, directory: Path, owner: JournalOwne
 
 def _check_or_assign_owner(files: FileSystem, directory: Path, owner: JournalOwner) -> None:
     """Check that the directory belongs to `owner`. Assign it to `owner` if it has no owner and no segments."""
-    names = files.names(directory)
+    names = files.list_directory(directory)
     if OWNER_FILE in names:
         found = _read_owner_file(files, directory)
         if found != owner:

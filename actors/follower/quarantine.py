@@ -17,7 +17,7 @@ from raylite.actors.platform import log
 from raylite.actors.storage.files import FileSystem, translate_disk_full
 from raylite.policies import limits
 
-FOLDER: Final = "quarantine"
+QUARANTINE_FOLDER_NAME: Final = "quarantine"
 _FILE_NAME_PATTERN: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|checkpoint)")
 
 
@@ -27,13 +27,13 @@ def quarantine_journal_files(files: FileSystem, directory: Path) -> None:
     Raises:
         StorageFull: The disk has no space for the links.
     """
-    folder, numbers = directory / FOLDER, segment.numbers(files, directory)
+    folder, numbers = directory / QUARANTINE_FOLDER_NAME, segment.list_segment_numbers(files, directory)
     sources = [(number, "segment", segment.segment_path(directory, number)) for number in numbers]
-    if checkpoint.NAME in files.names(directory):
-        sources.append((max(numbers, default=0), checkpoint.NAME, directory / checkpoint.NAME))
+    if checkpoint.FILE_NAME in files.list_directory(directory):
+        sources.append((max(numbers, default=0), checkpoint.FILE_NAME, directory / checkpoint.FILE_NAME))
     with translate_disk_full(directory):
         files.make_directory(folder)
-        present = set(files.names(folder))
+        present = set(files.list_directory(folder))
         for number, kind, path in sources:
             name = f"{number:016x}-{_file_fingerprint(files, path):08x}.{kind}"
             if name not in present:
@@ -50,7 +50,7 @@ def _evict_oldest_files(files: FileSystem, folder: Path) -> int:
     The newest files are kept, because cold storage may lack their entries.
     """
     total_bytes = evicted = 0
-    ours = [name for name in files.names(folder) if _FILE_NAME_PATTERN.fullmatch(name)]
+    ours = [name for name in files.list_directory(folder) if _FILE_NAME_PATTERN.fullmatch(name)]
     for count, name in enumerate(reversed(ours), 1):
         descriptor = files.open(folder / name)
         try:

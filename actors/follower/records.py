@@ -24,19 +24,19 @@ import msgspec
 
 from raylite.actors.core.chunk import check_version, decode_members, encode_members
 from raylite.actors.core.log_effects import (
-    StoreBase,
-    StoreBootstrap,
     StoreChunk,
-    StoreCommitted,
-    StoreDiscarded,
-    StoreDropped,
-    StorePromise,
-    StoreTruncate,
+    StoreCommitPosition,
+    StoreDatabaseDeleted,
+    StoreInitialMembers,
+    StoreLogBase,
+    StoreLogDiscarded,
+    StoreLogTruncation,
+    StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogBase, RecordLocation
-from raylite.policies.bookmark import PACKED_BYTES, Bookmark
+from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
 from raylite.policies.errors import Corrupt
-from raylite.policies.versions import check_stored, unknown_format
+from raylite.policies.versions import check_stored_version, unknown_format_error
 
 VERSION = 1
 MAGIC = b"RLJR"
@@ -44,27 +44,27 @@ SALT_BYTES = 8
 _FIXED_HEADER_STRUCT = struct.Struct(f">4s{SALT_BYTES}sBBBxIIII")
 CHECKSUM_STRUCT = struct.Struct(">I")
 _EPOCH_STRUCT = struct.Struct(">Q")
-POSITION_BYTES = PACKED_BYTES
+POSITION_BYTES = PACKED_BOOKMARK_BYTES
 RECORD_HEADER_BYTES = _FIXED_HEADER_STRUCT.size + CHECKSUM_STRUCT.size
 MAX_DATABASE_ID_BYTES = 255
 
 
-class StoreJoined(msgspec.Struct, frozen=True):
+class StoreFollowerJoined(msgspec.Struct, frozen=True):
     """A journal change: this follower joined the database with an empty log, whose random id is `incarnation`."""
 
     incarnation: str
 
 
-Change = (
+JournalChange = (
     StoreChunk
-    | StoreCommitted
-    | StorePromise
-    | StoreTruncate
-    | StoreBootstrap
-    | StoreBase
-    | StoreJoined
-    | StoreDiscarded
-    | StoreDropped
+    | StoreCommitPosition
+    | StorePromisedEpoch
+    | StoreLogTruncation
+    | StoreInitialMembers
+    | StoreLogBase
+    | StoreFollowerJoined
+    | StoreLogDiscarded
+    | StoreDatabaseDeleted
 )
 
 
@@ -72,60 +72,63 @@ class JournalRecord(msgspec.Struct, frozen=True):
     """One change to one database. `database` is its id, of at most 255 bytes."""
 
     database: str
-    change: Change
+    change: JournalChange
 
 
 class RecordKind(enum.IntEnum):
     """The type of a journal record."""
 
-    JOINED = 1
+    FOLLOWER_JOINED = 1
     BOOTSTRAPPED = 2
     PROMISED = 3
     CHUNK = 4
     TRUNCATED = 5
     COMMITTED = 6
-    DISCARDED = 7
-    SYNCED = 8
-    REBASED = 9
-    DROPPED = 11
+    LOG_DISCARDED = 7
+    SYNC_MARK = 8
+    LOG_BASE_SET = 9
+    DATABASE_DELETED = 11
 
 
 _KNOWN_RECORD_KINDS = frozenset(map(int, RecordKind))
-NO_FSYNC_KINDS = frozenset((RecordKind.COMMITTED, RecordKind.SYNCED))
+RECORD_KINDS_WITHOUT_FSYNC = frozenset((RecordKind.COMMITTED, RecordKind.SYNC_MARK))
 """The kinds of record that need no fsync, because a log is still correct without them."""
 
 
 class RecordFields(msgspec.Struct, frozen=True, gc=False):
     """The fields of a journal record that do not depend on its file offset.
 
-    The payload is `head` followed by `body`.
+    The payload is `payload_prefix` followed by `payload_body`.
     """
 
     kind: RecordKind
     database: bytes
-    head: bytes = b""
-    body: bytes | memoryview = b""
+    payload_prefix: bytes = b""
+    payload_body: bytes | memoryview = b""
 
     @property
-    def size(self) -> int:
+    def size_bytes(self) -> int:
         """The size of the encoded record in bytes, including its header."""
-        return RECORD_HEADER_BYTES + len(self.database) + len(self.head) + len(self.body)
+        return RECORD_HEADER_BYTES + len(self.database) + len(self.payload_prefix) + len(self.payload_body)
 
 
-SYNCED = RecordFields(RecordKind.SYNCED, b"")
+SYNCED = RecordFields(RecordKind.SYNC_MARK, b"")
 
 
 class RecordHeader(msgspec.Struct, frozen=True, gc=False):
-    """A decoded record header with a valid checksum. `start`, `payload` and `end` are offsets in the segment."""
+    """A decoded record header with a valid checksum.
+
+    `start_offset`, `payload` and `end_offset` are offsets in the segment.
+    """
 
     kind: int
     database: str
-    checksum: int
-    databases: int
-    synced: int
-    start: int
-    payload: int
-    end: int
+    payload_checksum: int
+    segment_database_count: int
+    synced_offset: int
+    start_offset: int
+    payload_offset: int
+    end_offset: int
 
 
 def encode_record_fields(record: JournalRecord) -> RecordFields:
@@ -136,53 +139,55 @@ def encode_record_fields(record: JournalRecord) -> RecordFields:
     match record.change:
         case StoreChunk(chunk, encoded):
             return RecordFields(RecordKind.CHUNK, database, chunk.position.pack(), encoded)
-        case StoreCommitted(position):
+        case StoreCommitPosition(position):
             return RecordFields(RecordKind.COMMITTED, database, position.pack())
-        case StorePromise(epoch):
+        case StorePromisedEpoch(epoch):
             return RecordFields(RecordKind.PROMISED, database, _EPOCH_STRUCT.pack(epoch))
-        case StoreTruncate(position):
+        case StoreLogTruncation(position):
             return RecordFields(RecordKind.TRUNCATED, database, position.pack())
-        case StoreBootstrap(members):
+        case StoreInitialMembers(members):
             return RecordFields(RecordKind.BOOTSTRAPPED, database, encode_members(members))
-        case StoreBase(base):
-            return RecordFields(RecordKind.REBASED, database, msgspec.msgpack.encode(base))
-        case StoreJoined(incarnation):
-            return RecordFields(RecordKind.JOINED, database, incarnation.encode())
-        case StoreDiscarded():
-            return RecordFields(RecordKind.DISCARDED, database)
-        case StoreDropped():
-            return RecordFields(RecordKind.DROPPED, database)
+        case StoreLogBase(base):
+            return RecordFields(RecordKind.LOG_BASE_SET, database, msgspec.msgpack.encode(base))
+        case StoreFollowerJoined(incarnation):
+            return RecordFields(RecordKind.FOLLOWER_JOINED, database, incarnation.encode())
+        case StoreLogDiscarded():
+            return RecordFields(RecordKind.LOG_DISCARDED, database)
+        case StoreDatabaseDeleted():
+            return RecordFields(RecordKind.DATABASE_DELETED, database)
 
 
 def check_supported_format(kind: int, payload: memoryview) -> None:
     """Raise `UnsupportedVersion` if a record with valid checksums has a kind or a chunk version that is unknown."""
     if kind not in _KNOWN_RECORD_KINDS:
-        raise unknown_format("a journal record", f"kind {kind}", f"kinds up to {max(_KNOWN_RECORD_KINDS)}")
+        raise unknown_format_error(
+            "a journal record", f"kind {kind}", f"kinds up to {max(_KNOWN_RECORD_KINDS)}"
+        )
     if kind == RecordKind.CHUNK:
         check_version(payload[POSITION_BYTES:], "a log entry in a journal")
 
 
-def decode_change(kind: int, payload: memoryview) -> Change:
+def decode_change(kind: int, payload: memoryview) -> JournalChange:
     """Decode the payload of any record except a CHUNK. Raise `Corrupt` if it is invalid."""
     try:
         match kind:
             case RecordKind.COMMITTED:
-                return StoreCommitted(_decode_position_payload(payload))
+                return StoreCommitPosition(_decode_position_payload(payload))
             case RecordKind.PROMISED:
-                return StorePromise(_EPOCH_STRUCT.unpack(payload)[0])
+                return StorePromisedEpoch(_EPOCH_STRUCT.unpack(payload)[0])
             case RecordKind.TRUNCATED:
-                return StoreTruncate(_decode_position_payload(payload))
+                return StoreLogTruncation(_decode_position_payload(payload))
             case RecordKind.BOOTSTRAPPED:
-                return StoreBootstrap(decode_members(bytes(payload)))
-            case RecordKind.REBASED:
-                return StoreBase(msgspec.msgpack.decode(payload, type=LogBase))
-            case RecordKind.JOINED:
-                return StoreJoined(str(payload, "utf-8"))
-            case RecordKind.DISCARDED if not payload:
-                return StoreDiscarded()
-            case RecordKind.DROPPED if not payload:
-                return StoreDropped()
-            case RecordKind.DISCARDED | RecordKind.DROPPED:
+                return StoreInitialMembers(decode_members(bytes(payload)))
+            case RecordKind.LOG_BASE_SET:
+                return StoreLogBase(msgspec.msgpack.decode(payload, type=LogBase))
+            case RecordKind.FOLLOWER_JOINED:
+                return StoreFollowerJoined(str(payload, "utf-8"))
+            case RecordKind.LOG_DISCARDED if not payload:
+                return StoreLogDiscarded()
+            case RecordKind.DATABASE_DELETED if not payload:
+                return StoreDatabaseDeleted()
+            case RecordKind.LOG_DISCARDED | RecordKind.DATABASE_DELETED:
                 raise ValueError(f"payload has {len(payload)} bytes, expected none")
             case _:
                 raise Corrupt("a follower's journal", f"a record of kind {kind}", "unknown record kind")
@@ -217,26 +222,31 @@ class RecordEncoder:
     """
 
     def __init__(self, segment: int, salt: bytes, offset: int, synced: int, databases: set[bytes]) -> None:
-        self._segment_number, self._salt, self._synced, self._databases = segment, salt, synced, databases
+        self._segment_number, self._salt, self._synced_offset, self._segment_database_ids = (
+            segment,
+            salt,
+            synced,
+            databases,
+        )
         self._buffers: list[bytes | memoryview] = []
-        self.end = offset
+        self.end_offset = offset
 
     def add(self, parts: RecordFields) -> RecordLocation:
         """Encode one more record, and return the location that it will have."""
         if parts.database:
-            self._databases.add(parts.database)
-        checksum = zlib.crc32(parts.body, zlib.crc32(parts.head))
-        size = len(parts.head) + len(parts.body)
+            self._segment_database_ids.add(parts.database)
+        checksum = zlib.crc32(parts.payload_body, zlib.crc32(parts.payload_prefix))
+        size = len(parts.payload_prefix) + len(parts.payload_body)
         fixed = _FIXED_HEADER_STRUCT.pack(
             MAGIC, self._salt, VERSION, parts.kind, len(parts.database), size, checksum,
-            len(self._databases), self._synced,
+            len(self._segment_database_ids), self._synced_offset,
         )  # fmt: skip
         location = RecordLocation(
-            self._segment_number, self.end, RECORD_HEADER_BYTES + len(parts.database) + size
+            self._segment_number, self.end_offset, RECORD_HEADER_BYTES + len(parts.database) + size
         )
-        own = CHECKSUM_STRUCT.pack(zlib.crc32(parts.database, zlib.crc32(fixed, self.end)))
-        self._buffers += (fixed, own, parts.database, parts.head, parts.body)
-        self.end += location.size
+        own = CHECKSUM_STRUCT.pack(zlib.crc32(parts.database, zlib.crc32(fixed, self.end_offset)))
+        self._buffers += (fixed, own, parts.database, parts.payload_prefix, parts.payload_body)
+        self.end_offset += location.size_bytes
         return location
 
     def to_bytes(self, *, zeros: int = 0) -> bytes:
@@ -262,7 +272,7 @@ def decode_record_header(data: memoryview, index: int, offset: int, salt: bytes)
     (own,) = CHECKSUM_STRUCT.unpack_from(data, index + _FIXED_HEADER_STRUCT.size)
     if own != zlib.crc32(database, zlib.crc32(fixed, offset)):
         return None
-    check_stored("a journal record", version, VERSION)
+    check_stored_version("a journal record", version, VERSION)
     payload = offset + RECORD_HEADER_BYTES + id_size
     try:
         name = str(database, "utf-8")

@@ -2,32 +2,39 @@
 
 from __future__ import annotations
 
-from raylite.actors.core.chunk import describe
+from raylite.actors.core.chunk import parse_chunk_metadata
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
-    StoreBase,
-    StoreBootstrap,
     StoreChunk,
-    StoreCommitted,
-    StoreDiscarded,
-    StoreDropped,
-    StorePromise,
-    StoreTruncate,
+    StoreCommitPosition,
+    StoreDatabaseDeleted,
+    StoreInitialMembers,
+    StoreLogBase,
+    StoreLogDiscarded,
+    StoreLogTruncation,
+    StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogIndex, RecordLocation
 from raylite.actors.follower.checkpoint import CheckpointEntry, ReplayStartRecord
 from raylite.actors.follower.records import (
     POSITION_BYTES,
-    Change,
+    JournalChange,
     RecordKind,
-    StoreJoined,
+    StoreFollowerJoined,
     decode_change,
     decode_position,
 )
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
 
-_LogChange = StoreChunk | StoreCommitted | StoreTruncate | StorePromise | StoreBootstrap | StoreBase
+_LogChange = (
+    StoreChunk
+    | StoreCommitPosition
+    | StoreLogTruncation
+    | StorePromisedEpoch
+    | StoreInitialMembers
+    | StoreLogBase
+)
 
 
 class RecoveredLog:
@@ -42,15 +49,15 @@ class RecoveredLog:
 
     def __init__(self, database: str) -> None:
         self.database = database
-        self.dropped = False
-        self._begin("", 0)
+        self.is_database_deleted = False
+        self._reset_for_incarnation("", 0)
 
-    def _begin(self, incarnation: str, segment: int) -> None:
-        self.incarnation, self.promised = incarnation, 0
-        self.stored = StoredLog(LogIndex(origin(self.database), None), join_segment=segment)
-        self.discarded = self.is_discard_recorded = False
+    def _reset_for_incarnation(self, incarnation: str, segment: int) -> None:
+        self.incarnation, self.promised_epoch = incarnation, 0
+        self.stored_log = StoredLog(LogIndex(initial_bookmark(self.database), None), join_segment=segment)
+        self.is_discarded_as_corrupt = self.is_discard_recorded = False
         self._awaited_record, self._is_detached_from_base, self._is_replay_finished = (
-            ReplayStartRecord.NOTHING,
+            ReplayStartRecord.FIRST_RECORD,
             False,
             True,
         )
@@ -63,13 +70,13 @@ class RecoveredLog:
         that a later record truncates.
         """
         state = cls(entry.database)
-        state.incarnation, state.promised = entry.incarnation, entry.promised
-        state.discarded = state.is_discard_recorded = entry.discarded
-        state.dropped = entry.dropped
-        if entry.base:
-            state.stored = StoredLog(LogIndex.starting_after(entry.base))
+        state.incarnation, state.promised_epoch = entry.incarnation, entry.promised_epoch
+        state.is_discarded_as_corrupt = state.is_discard_recorded = entry.is_discarded_as_corrupt
+        state.is_database_deleted = entry.is_database_deleted
+        if entry.log_base:
+            state.stored_log = StoredLog(LogIndex.starting_after(entry.log_base))
         state._awaited_record, state._is_detached_from_base, state._is_replay_finished = (
-            entry.awaited,
+            entry.replay_start_record,
             True,
             False,
         )
@@ -80,19 +87,19 @@ class RecoveredLog:
 
         Discard the log as corrupt if a record that its checkpoint entry relies on never appeared.
         """
-        if self._awaited_record is not ReplayStartRecord.NOTHING:
-            self.discard()
+        if self._awaited_record is not ReplayStartRecord.FIRST_RECORD:
+            self.discard_as_corrupt()
         self._is_detached_from_base, self._is_replay_finished = False, True
 
     @property
-    def index(self) -> LogIndex:
+    def log_index(self) -> LogIndex:
         """The in-memory index of the newest part of the log."""
-        return self.stored.index
+        return self.stored_log.log_index
 
     @property
-    def end(self) -> Bookmark:
+    def last_chunk_position(self) -> Bookmark:
         """The position of the last chunk, whether or not it completes its entry."""
-        return self.index.position(len(self.index.chunks))
+        return self.log_index.position_after_chunks(len(self.log_index.chunks))
 
     def unindex_before_segment(self, segment: int) -> None:
         """Drop the committed chunks before this segment from the in-memory index.
@@ -100,126 +107,135 @@ class RecoveredLog:
         Does nothing until the replay has reached the position at which the checkpoint says that the log starts.
         """
         if not self._is_detached_from_base:
-            self.stored.unindex_before_segment(segment)
+            self.stored_log.unindex_before_segment(segment)
 
-    def apply(self, change: Change, location: RecordLocation) -> None:
+    def apply_change(self, change: JournalChange, location: RecordLocation) -> None:
         """Apply the journal change stored at `location`.
 
         If it cannot follow the log's state, raise `Corrupt` and change nothing.
         """
-        if isinstance(change, StoreDropped):
-            self._begin(self.incarnation, self.stored.join_segment)
-            self.dropped = True
-        elif self.dropped:
+        if isinstance(change, StoreDatabaseDeleted):
+            self._reset_for_incarnation(self.incarnation, self.stored_log.join_record_segment)
+            self.is_database_deleted = True
+        elif self.is_database_deleted:
             raise self._corruption_error(
                 "the journal has a record for this database after the database was deleted"
             )
-        elif isinstance(change, StoreJoined):
-            self._begin(change.incarnation, location.segment)
-        elif self._awaited_record is ReplayStartRecord.JOINED:
+        elif isinstance(change, StoreFollowerJoined):
+            self._reset_for_incarnation(change.incarnation, location.segment)
+        elif self._awaited_record is ReplayStartRecord.JOIN_RECORD:
             pass
-        elif isinstance(change, StoreDiscarded):
-            self.discard()
+        elif isinstance(change, StoreLogDiscarded):
+            self.discard_as_corrupt()
             self.is_discard_recorded = True
-        elif not self.discarded:
-            self._apply(change, location)
+        elif not self.is_discarded_as_corrupt:
+            self._apply_log_change(change, location)
 
-    def replay(self, kind: int, payload: memoryview, location: RecordLocation) -> None:
+    def replay_record(self, kind: int, payload: memoryview, location: RecordLocation) -> None:
         """Decode and apply a record read from disk. A chunk is verified against the running digest of the log."""
         if kind != RecordKind.CHUNK:
-            self.apply(decode_change(kind, payload), location)
-        elif self._awaited_record is ReplayStartRecord.JOINED or self.discarded:
+            self.apply_change(decode_change(kind, payload), location)
+        elif self._awaited_record is ReplayStartRecord.JOIN_RECORD or self.is_discarded_as_corrupt:
             pass
-        elif not self._is_detached_from_base or self._follows_base(payload, location):
+        elif not self._is_detached_from_base or self._chunk_follows_base(payload, location):
             encoded = payload[POSITION_BYTES:]
-            chunk = describe(self.end, encoded)
+            chunk = parse_chunk_metadata(self.last_chunk_position, encoded)
             if chunk.position != decode_position(payload):
                 raise self._corruption_error(
                     f"log entry mismatch: the record is labelled {decode_position(payload)}, but its contents "
                     f"give {chunk.position}"
                 )
-            self.apply(StoreChunk(chunk, b""), location)
+            self.apply_change(StoreChunk(chunk, b""), location)
 
-    def discard(self) -> None:
+    def discard_as_corrupt(self) -> None:
         """Discard the log as corrupt. A deleted database stays deleted."""
-        if self.dropped:
+        if self.is_database_deleted:
             return
-        self.discarded = True
-        self._awaited_record = ReplayStartRecord.NOTHING
-        self.stored = StoredLog(LogIndex(origin(self.database), None), join_segment=self.stored.join_segment)
+        self.is_discarded_as_corrupt = True
+        self._awaited_record = ReplayStartRecord.FIRST_RECORD
+        self.stored_log = StoredLog(
+            LogIndex(initial_bookmark(self.database), None), join_segment=self.stored_log.join_record_segment
+        )
 
-    def _follows_base(self, payload: memoryview, location: RecordLocation) -> bool:
+    def _chunk_follows_base(self, payload: memoryview, location: RecordLocation) -> bool:
         """Return whether a replayed chunk directly follows the start position that the checkpoint gives for the log.
 
         If so, the log ended at that position when the chunk was written, and the replay can continue from there.
         """
         position = decode_position(payload)
-        if position == self.stored.base:
-            self._is_detached_from_base, self._awaited_record, self.stored.base_segment = (
+        if position == self.stored_log.base_position:
+            self._is_detached_from_base, self._awaited_record, self.stored_log.base_record_segment = (
                 False,
-                ReplayStartRecord.NOTHING,
+                ReplayStartRecord.FIRST_RECORD,
                 location.segment,
             )
             return False
         try:
             self._is_detached_from_base = (
-                describe(self.stored.base, payload[POSITION_BYTES:]).position != position
+                parse_chunk_metadata(self.stored_log.base_position, payload[POSITION_BYTES:]).position
+                != position
             )
         except Corrupt:
             return False
         return not self._is_detached_from_base
 
-    def _apply(self, change: _LogChange, location: RecordLocation) -> None:
+    def _apply_log_change(self, change: _LogChange, location: RecordLocation) -> None:
         if not self.incarnation:
             raise self._corruption_error(
                 "the journal has a record for this database from before the follower was assigned to it"
             )
-        index = self.index
+        index = self.log_index
         match change:
             case StoreChunk(chunk, _):
                 index.append(chunk)
                 index.record_locations.append(location)
-            case StoreCommitted(committed):
-                if not self._is_detached_from_base and committed.sequence > self.stored.committed.sequence:
-                    self._find(committed)
-                    self.stored.committed = committed
-            case StoreTruncate(position):
+            case StoreCommitPosition(committed):
+                if (
+                    not self._is_detached_from_base
+                    and committed.sequence > self.stored_log.commit_position.sequence
+                ):
+                    self._count_chunks_through(committed)
+                    self.stored_log.commit_position = committed
+            case StoreLogTruncation(position):
                 self._truncate(position)
-            case StorePromise(epoch):
-                self.promised = max(self.promised, epoch)
-            case StoreBootstrap(members):
+            case StorePromisedEpoch(epoch):
+                self.promised_epoch = max(self.promised_epoch, epoch)
+            case StoreInitialMembers(members):
                 if index.members is None:
-                    index.bootstrap(members)
-            case StoreBase(base):
-                if base.position == self.stored.base and self._awaited_record is ReplayStartRecord.BASE:
+                    index.set_initial_members(members)
+            case StoreLogBase(base):
+                if (
+                    base.position == self.stored_log.base_position
+                    and self._awaited_record is ReplayStartRecord.BASE_RECORD
+                ):
                     self._awaited_record = (
-                        ReplayStartRecord.NOTHING
+                        ReplayStartRecord.FIRST_RECORD
                     )  # the chunks after it may have been truncated since
-                self.stored.start_after(base)
-                self.stored.base_segment = location.segment
+                self.stored_log.set_base(base)
+                self.stored_log.base_record_segment = location.segment
 
     def _truncate(self, position: Bookmark) -> None:
-        stored = self.stored
+        stored = self.stored_log
         if (
             not self._is_replay_finished
-            and position != stored.base
-            and position.sequence <= stored.base.sequence
+            and position != stored.base_position
+            and position.sequence <= stored.base_position.sequence
         ):
-            stored.index.truncate(0)  # the base entry was truncated, and appended again later
-            self._is_detached_from_base, self._awaited_record = True, ReplayStartRecord.BASE
+            stored.log_index.truncate(0)  # the base entry was truncated, and appended again later
+            self._is_detached_from_base, self._awaited_record = True, ReplayStartRecord.BASE_RECORD
         if self._is_detached_from_base:
-            self._is_detached_from_base = position != stored.base
+            self._is_detached_from_base = position != stored.base_position
             return
-        count = self._find(position)
-        if position.sequence < stored.committed.sequence:
+        count = self._count_chunks_through(position)
+        if position.sequence < stored.commit_position.sequence:
             raise self._corruption_error(
-                f"log is truncated at {position}, before the committed entry {stored.committed}"
+                f"log is truncated at {position}, before the committed entry {stored.commit_position}"
             )
-        stored.index.truncate(count)
+        stored.log_index.truncate(count)
 
-    def _find(self, position: Bookmark) -> int:
+    def _count_chunks_through(self, position: Bookmark) -> int:
         """Return the number of chunks up to `position`. Raise `Corrupt` if it is not in the log."""
-        count = self.index.find(position)
+        count = self.log_index.count_chunks_through(position)
         if count is None:
             raise self._corruption_error(f"entry {position} is not in the log")
         return count

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.core.log_effects import StoreDiscarded, StoreTruncate
+from raylite.actors.core.log_effects import StoreLogDiscarded, StoreLogTruncation
 from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower.records import (
@@ -49,31 +49,31 @@ class NewSegment(msgspec.Struct, frozen=True):
     """The segment that must be created to finish recovery.
 
     Attributes:
-        body: The segment's first records, encoded.
-        databases: The ids of the databases in those records.
-        last: The number of the newest existing segment, or 0 if there is none or it is unreadable.
-        last_end: The offset at which the valid records of that segment end.
+        encoded_records: The segment's first records, encoded.
+        database_count: The ids of the databases in those records.
+        previous_segment_number: The number of the newest existing segment, or 0 if there is none or it is unreadable.
+        previous_segment_end_offset: The offset at which the valid records of that segment end.
     """
 
     header: SegmentHeader
-    body: bytes
-    databases: frozenset[bytes]
-    last: int = 0
-    last_end: int = 0
+    encoded_records: bytes
+    database_ids: frozenset[bytes]
+    previous_segment_number: int = 0
+    previous_segment_end_offset: int = 0
 
 
 class JournalRecovery:
     """Replays a journal's segments in order, without writing anything.
 
     Attributes:
-        states: The recovered state of every database in the journal, by id.
+        recovered_logs: The recovered state of every database in the journal, by id.
         salts_by_segment: The salt of each segment, by segment number.
         superseded_segment_paths: The segment files that the checkpoint has replaced.
         found_corruption: Whether a file is unreadable, or a log is discarded that no earlier start had discarded.
     """
 
     def __init__(self) -> None:
-        self.states: dict[str, RecoveredLog] = {}
+        self.recovered_logs: dict[str, RecoveredLog] = {}
         self.salts_by_segment: dict[int, bytes] = {}
         self.superseded_segment_paths: list[Path] = []
         self.found_corruption = False
@@ -81,45 +81,50 @@ class JournalRecovery:
     def run(self, files: FileSystem, directory: Path, numbers: Sequence[int], salt: bytes) -> NewSegment:
         """Replay the checkpoint and all segments, and return the new segment that the caller must create.
 
-        That segment must be durable before `states` is used. Raises `UnsupportedVersion` for anything that is intact
-        but has an unknown version.
+        That segment must be durable before `recovered_logs` is used. Raises `UnsupportedVersion` for anything that is
+        intact but has an unknown version.
         """
         checkpoint = log_checkpoint.read(files, directory)
         if checkpoint is not None:
-            self.states = {
-                entry.database: RecoveredLog.from_checkpoint(entry) for entry in checkpoint.databases
+            self.recovered_logs = {
+                entry.database: RecoveredLog.from_checkpoint(entry) for entry in checkpoint.database_entries
             }
             self.superseded_segment_paths = [
-                segment_path(directory, number) for number in numbers if number < checkpoint.first
+                segment_path(directory, number) for number in numbers if number < checkpoint.first_segment
             ]
             numbers = numbers[len(self.superseded_segment_paths) :]
-        elif log_checkpoint.NAME in files.names(directory):
+        elif log_checkpoint.FILE_NAME in files.list_directory(directory):
             self.found_corruption = True
-        new_segment = self._read(files, directory, numbers, salt, checkpoint.first if checkpoint else 1)
+        new_segment = self._replay_segments(
+            files, directory, numbers, salt, checkpoint.first_segment if checkpoint else 1
+        )
         self.found_corruption |= any(
-            state.discarded and not state.is_discard_recorded for state in self.states.values()
+            state.is_discarded_as_corrupt and not state.is_discard_recorded
+            for state in self.recovered_logs.values()
         )
         return new_segment
 
-    def _read(
+    def _replay_segments(
         self, files: FileSystem, directory: Path, numbers: Sequence[int], salt: bytes, first: int
     ) -> NewSegment:
-        headers = [read_header(files, directory, number) for number in numbers]
+        headers = [read_segment_header(files, directory, number) for number in numbers]
         newest: SegmentScan | None = None
         for before, number, header, following in zip(
             [first - 1, *numbers], numbers, headers, [*headers[1:], None], strict=False
         ):
-            if header is not None and header.previous != before:
-                self._discard(list(self.states))  # a segment before this one is missing
-            adjacent = following is not None and following.previous == number
+            if header is not None and header.previous_segment_number != before:
+                self._discard_logs(list(self.recovered_logs))  # a segment before this one is missing
+            adjacent = following is not None and following.previous_segment_number == number
             newest = scan_segment(files, directory, number, following if adjacent else None)
             self._replay_segment(newest)
-            for state in self.states.values():
+            for state in self.recovered_logs.values():
                 state.unindex_before_segment(number - limits.JOURNAL_INDEXED_SEGMENTS + 1)
-        return self._begin(salt, first) if newest is None else self._plan_next_segment(newest, salt)
+        return (
+            self._plan_first_segment(salt, first) if newest is None else self._plan_next_segment(newest, salt)
+        )
 
-    def _begin(self, salt: bytes, first: int) -> NewSegment:
-        self._discard(list(self.states))
+    def _plan_first_segment(self, salt: bytes, first: int) -> NewSegment:
+        self._discard_logs(list(self.recovered_logs))
         self.salts_by_segment[first] = salt
         return NewSegment(SegmentHeader(first, salt, first - 1), b"", frozenset())
 
@@ -127,42 +132,44 @@ class JournalRecovery:
         """Apply a segment's records that were certainly fsynced, then discard the logs with corrupt records."""
         if scanned.header is None:
             self.found_corruption = True
-            self._discard(list(self.states))
+            self._discard_logs(list(self.recovered_logs))
             return
-        self.salts_by_segment[scanned.number] = scanned.header.salt
+        self.salts_by_segment[scanned.segment_number] = scanned.header.salt
         lost: set[str] = set()
-        for item in scanned.items:
-            if item.start >= scanned.synced:
+        for item in scanned.records_and_invalid_ranges:
+            if item.start_offset >= scanned.synced_offset:
                 break
             if isinstance(item, InvalidRange):
-                lost |= self._affected_databases(item, scanned)
-            elif item.head.kind != RecordKind.SYNCED:
-                location = RecordLocation(scanned.number, item.start, item.head.end - item.start)
-                self._apply(item, location, lost)
-        self._discard(lost)
+                lost |= self._databases_affected_by_corruption(item, scanned)
+            elif item.header.kind != RecordKind.SYNC_MARK:
+                location = RecordLocation(
+                    scanned.segment_number, item.start_offset, item.header.end_offset - item.start_offset
+                )
+                self._replay_record(item, location, lost)
+        self._discard_logs(lost)
 
-    def _affected_databases(self, bad: InvalidRange, scanned: SegmentScan) -> frozenset[str]:
+    def _databases_affected_by_corruption(self, bad: InvalidRange, scanned: SegmentScan) -> frozenset[str]:
         """Return the databases whose records the invalid bytes may have held.
 
         Without a valid record header, that is every database in the segment.
         """
         if bad.database is not None:
             return frozenset((bad.database,))
-        if scanned.databases > len(scanned.seen):
+        if scanned.database_count > len(scanned.seen_database_ids):
             self.found_corruption = True  # even if no other record names the affected database
-            return scanned.seen.union(
-                self.states
+            return scanned.seen_database_ids.union(
+                self.recovered_logs
             )  # some database has no valid record here, and it could be any
-        return scanned.seen
+        return scanned.seen_database_ids
 
-    def _apply(self, item: ValidRecord, location: RecordLocation, lost: set[str]) -> None:
-        database = item.head.database
-        if item.head.kind == RecordKind.DROPPED:
+    def _replay_record(self, item: ValidRecord, location: RecordLocation, lost: set[str]) -> None:
+        database = item.header.database
+        if item.header.kind == RecordKind.DATABASE_DELETED:
             lost.discard(database)
         if database in lost:
             return
         try:
-            self._get_or_create_log(database).replay(item.head.kind, item.payload, location)
+            self._get_or_create_log(database).replay_record(item.header.kind, item.payload, location)
         except Corrupt:
             lost.add(database)
 
@@ -173,35 +180,37 @@ class JournalRecovery:
         encoder = RecordEncoder(header.number, salt, FIRST_RECORD_OFFSET, FIRST_RECORD_OFFSET, databases)
         lost: set[str] = set()
         for item in scanned.unsynced_tail:
-            if item.head.kind != RecordKind.SYNCED:
-                kind, database = RecordKind(item.head.kind), item.head.database.encode()
-                self._apply(item, encoder.add(RecordFields(kind, database, b"", item.payload)), lost)
-        self._discard(lost)
+            if item.header.kind != RecordKind.SYNC_MARK:
+                kind, database = RecordKind(item.header.kind), item.header.database.encode()
+                self._replay_record(item, encoder.add(RecordFields(kind, database, b"", item.payload)), lost)
+        self._discard_logs(lost)
         self._finish_log_replays(encoder)
-        header = msgspec.structs.replace(header, synced=encoder.end, databases=len(databases))
-        last = scanned.number if scanned.header is not None else 0
-        return NewSegment(header, encoder.to_bytes(), frozenset(databases), last, scanned.end)
+        header = msgspec.structs.replace(
+            header, synced_offset=encoder.end_offset, database_count=len(databases)
+        )
+        last = scanned.segment_number if scanned.header is not None else 0
+        return NewSegment(header, encoder.to_bytes(), frozenset(databases), last, scanned.valid_end_offset)
 
     def _finish_log_replays(self, encoder: RecordEncoder) -> None:
         """Truncate each log that ends in an incomplete entry, and record each newly discarded log."""
-        for state in self.states.values():
+        for state in self.recovered_logs.values():
             state.finish_replay()
-            tail = state.stored.index.tail
-            if state.end != tail:
-                cut = StoreTruncate(tail)
-                state.apply(cut, encoder.add(encode_record_fields(JournalRecord(state.database, cut))))
-            if state.discarded and not state.is_discard_recorded:
-                encoder.add(encode_record_fields(JournalRecord(state.database, StoreDiscarded())))
+            tail = state.stored_log.log_index.last_entry_position
+            if state.last_chunk_position != tail:
+                cut = StoreLogTruncation(tail)
+                state.apply_change(cut, encoder.add(encode_record_fields(JournalRecord(state.database, cut))))
+            if state.is_discarded_as_corrupt and not state.is_discard_recorded:
+                encoder.add(encode_record_fields(JournalRecord(state.database, StoreLogDiscarded())))
 
     def _get_or_create_log(self, database: str) -> RecoveredLog:
-        state = self.states.get(database)
+        state = self.recovered_logs.get(database)
         if state is None:
-            state = self.states[database] = RecoveredLog(database)
+            state = self.recovered_logs[database] = RecoveredLog(database)
         return state
 
-    def _discard(self, databases: Iterable[str]) -> None:
+    def _discard_logs(self, databases: Iterable[str]) -> None:
         for database in databases:
-            self._get_or_create_log(database).discard()
+            self._get_or_create_log(database).discard_as_corrupt()
 
 
 def _next_segment_header(scanned: SegmentScan, salt: bytes) -> SegmentHeader:
@@ -210,28 +219,34 @@ def _next_segment_header(scanned: SegmentScan, salt: bytes) -> SegmentHeader:
     If no record of `scanned` was fsynced, the new segment takes its number and replaces it.
     """
     old = scanned.header
-    if old is not None and scanned.synced == FIRST_RECORD_OFFSET:
-        return msgspec.structs.replace(old, salt=salt, synced=FIRST_RECORD_OFFSET, databases=0)
-    return SegmentHeader(scanned.number + 1, salt, scanned.number, scanned.synced, scanned.databases)
+    if old is not None and scanned.synced_offset == FIRST_RECORD_OFFSET:
+        return msgspec.structs.replace(old, salt=salt, synced_offset=FIRST_RECORD_OFFSET, database_count=0)
+    return SegmentHeader(
+        scanned.segment_number + 1,
+        salt,
+        scanned.segment_number,
+        scanned.synced_offset,
+        scanned.database_count,
+    )
 
 
 class ValidRecord(msgspec.Struct, frozen=True, gc=False):
     """A journal record whose header and payload checksums are both valid."""
 
-    head: RecordHeader
+    header: RecordHeader
     payload: memoryview
 
     @property
-    def start(self) -> int:
+    def start_offset(self) -> int:
         """The offset of the record in its segment."""
-        return self.head.start
+        return self.header.start_offset
 
 
 class InvalidRange(msgspec.Struct, frozen=True, gc=False):
     """A range of a segment that is not a valid record. `database` is set if the record's header is valid."""
 
-    start: int
-    end: int
+    start_offset: int
+    end_offset: int
     database: str | None = None
 
 
@@ -240,37 +255,37 @@ class SegmentScan(msgspec.Struct, frozen=True):
 
     Attributes:
         header: The segment header, or None if it is corrupt. There are no items in that case.
-        synced: Everything before this offset was once fsynced.
-        databases: The number of databases that have had records in the segment.
-        seen: The databases named by the valid record headers.
+        synced_offset: Everything before this offset was once fsynced.
+        database_count: The number of databases that have had records in the segment.
+        seen_database_ids: The databases named by the valid record headers.
     """
 
-    number: int
+    segment_number: int
     header: SegmentHeader | None
-    items: Sequence[ValidRecord | InvalidRange]
-    synced: int
-    databases: int
-    seen: frozenset[str]
+    records_and_invalid_ranges: Sequence[ValidRecord | InvalidRange]
+    synced_offset: int
+    database_count: int
+    seen_database_ids: frozenset[str]
 
     @property
     def unsynced_tail(self) -> Sequence[ValidRecord]:
         """The records that may not have been fsynced, up to the first invalid one."""
         tail: list[ValidRecord] = []
-        for item in self.items:
-            if item.start >= self.synced:
+        for item in self.records_and_invalid_ranges:
+            if item.start_offset >= self.synced_offset:
                 if isinstance(item, InvalidRange):
                     break
                 tail.append(item)
         return tail
 
     @property
-    def end(self) -> int:
+    def valid_end_offset(self) -> int:
         """The offset at which the segment's usable records end.
 
         They are the fsynced records, and those after them up to the first invalid one.
         """
         unsynced_tail = self.unsynced_tail
-        return unsynced_tail[-1].head.end if unsynced_tail else self.synced
+        return unsynced_tail[-1].header.end_offset if unsynced_tail else self.synced_offset
 
 
 def scan_segment(
@@ -285,11 +300,11 @@ def scan_segment(
     header = decode_header(data[:FIRST_RECORD_OFFSET], number)
     if header is None:
         return SegmentScan(number, None, (), FIRST_RECORD_OFFSET, 0, frozenset())
-    end = following.previous_end if following else len(data)
+    end = following.previous_end_offset if following else len(data)
     return _build_segment_scan(header, list(_scan_records(data, header.salt, end)), end, following)
 
 
-def read_header(files: FileSystem, directory: Path, number: int) -> SegmentHeader | None:
+def read_segment_header(files: FileSystem, directory: Path, number: int) -> SegmentHeader | None:
     """Return the header of a segment, or None if it is corrupt."""
     descriptor = files.open(segment_path(directory, number))
     try:
@@ -327,9 +342,9 @@ def _build_segment_scan(
     following: SegmentHeader | None,
 ) -> SegmentScan:
     heads = [head for _, head in found if head is not None]
-    synced = end if following else max((header.synced, *(head.synced for head in heads)))
-    counts = (header.databases, *(head.databases for head in heads))
-    databases = max(counts if following is None else (following.previous_databases, *counts))
+    synced = end if following else max((header.synced_offset, *(head.synced_offset for head in heads)))
+    counts = (header.database_count, *(head.segment_database_count for head in heads))
+    databases = max(counts if following is None else (following.previous_database_count, *counts))
     seen = frozenset(head.database for head in heads if head.database)
     return SegmentScan(header.number, header, [item for item, _ in found], synced, databases, seen)
 
@@ -346,16 +361,16 @@ def _scan_records(
             start, offset = offset, _find_next_valid_header(data, view, offset + 1, salt, end)
             yield InvalidRange(start, offset), None
         else:
-            offset = min(head.end, end)
+            offset = min(head.end_offset, end)
             yield _verify_record(view, head, end), head
 
 
 def _verify_record(view: memoryview, head: RecordHeader, end: int) -> ValidRecord | InvalidRange:
-    payload = view[head.payload : head.end]
-    if head.end <= min(end, len(view)) and zlib.crc32(payload) == head.checksum:
+    payload = view[head.payload_offset : head.end_offset]
+    if head.end_offset <= min(end, len(view)) and zlib.crc32(payload) == head.payload_checksum:
         check_supported_format(head.kind, payload)
         return ValidRecord(head, payload)
-    return InvalidRange(head.start, min(head.end, end), head.database)
+    return InvalidRange(head.start_offset, min(head.end_offset, end), head.database)
 
 
 def _find_next_valid_header(data: bytes, view: memoryview, offset: int, salt: bytes, end: int) -> int:

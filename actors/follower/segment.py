@@ -23,7 +23,7 @@ from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower.ownership import SEGMENT_SUFFIX
 from raylite.actors.follower.records import (
     CHECKSUM_STRUCT,
-    NO_FSYNC_KINDS,
+    RECORD_KINDS_WITHOUT_FSYNC,
     SALT_BYTES,
     SYNCED,
     RecordEncoder,
@@ -31,36 +31,37 @@ from raylite.actors.follower.records import (
 )
 from raylite.actors.storage.files import FileSystem, is_disk_full, translate_disk_full
 from raylite.policies.errors import StorageFull
-from raylite.policies.limits import JOURNAL_ZERO_BYTES
-from raylite.policies.versions import check_stored
+from raylite.policies.limits import JOURNAL_ZERO_FILL_AHEAD_BYTES
+from raylite.policies.versions import check_stored_version
 
 _HEADER_VERSION = 1
 _HEADER_MAGIC = b"RLJS"
 BLOCK_BYTES = 4096
 FIRST_RECORD_OFFSET = 2 * BLOCK_BYTES
 """The offset of the first record in a segment, after the two copies of the header."""
-_HEADER = struct.Struct(f">4sB3x{SALT_BYTES}sQQIIII")
-_SPARE_FILE_NAME = "spare"
+_HEADER_STRUCT = struct.Struct(f">4sB3x{SALT_BYTES}sQQIIII")
+_PREALLOCATED_FILE_NAME = "spare"
 _FILE_NAME_PATTERN = re.compile(rf"([0-9a-f]{{16}}){re.escape(SEGMENT_SUFFIX)}")
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
-    """A segment header. `previous` is the number of the previous segment, or 0 for the first segment."""
+    """A segment header. `previous_segment_number` is the number of the previous segment, or 0 for the first segment."""
 
     number: int
     salt: bytes
-    previous: int = 0
-    previous_end: int = 0
-    previous_databases: int = 0
-    synced: int = FIRST_RECORD_OFFSET
-    databases: int = 0
+    previous_segment_number: int = 0
+    previous_end_offset: int = 0
+    previous_database_count: int = 0
+    synced_offset: int = FIRST_RECORD_OFFSET
+    database_count: int = 0
 
 
 def encode_header(header: SegmentHeader) -> bytes:
     """Return the first two blocks of a segment, each with a copy of the header."""
-    fixed = _HEADER.pack(
-        _HEADER_MAGIC, _HEADER_VERSION, header.salt, header.number, header.previous, header.previous_end,
-        header.previous_databases, header.synced, header.databases,
+    fixed = _HEADER_STRUCT.pack(
+        _HEADER_MAGIC, _HEADER_VERSION, header.salt, header.number, header.previous_segment_number,
+        header.previous_end_offset,
+        header.previous_database_count, header.synced_offset, header.database_count,
     )  # fmt: skip
     return (fixed + CHECKSUM_STRUCT.pack(zlib.crc32(fixed))).ljust(BLOCK_BYTES, b"\0") * 2
 
@@ -75,13 +76,16 @@ def decode_header(data: bytes, number: int) -> SegmentHeader | None:
 
 
 def _decode_header_copy(block: bytes) -> SegmentHeader | None:
-    if len(block) < _HEADER.size + CHECKSUM_STRUCT.size or block[: len(_HEADER_MAGIC)] != _HEADER_MAGIC:
+    if (
+        len(block) < _HEADER_STRUCT.size + CHECKSUM_STRUCT.size
+        or block[: len(_HEADER_MAGIC)] != _HEADER_MAGIC
+    ):
         return None
-    (checksum,) = CHECKSUM_STRUCT.unpack_from(block, _HEADER.size)
-    if checksum != zlib.crc32(block[: _HEADER.size]):
+    (checksum,) = CHECKSUM_STRUCT.unpack_from(block, _HEADER_STRUCT.size)
+    if checksum != zlib.crc32(block[: _HEADER_STRUCT.size]):
         return None
-    _, version, salt, number, previous, end, databases, synced, own = _HEADER.unpack_from(block)
-    check_stored(f"journal segment {number}", version, _HEADER_VERSION)
+    _, version, salt, number, previous, end, databases, synced, own = _HEADER_STRUCT.unpack_from(block)
+    check_stored_version(f"journal segment {number}", version, _HEADER_VERSION)
     return SegmentHeader(number, salt, previous, end, databases, synced, own)
 
 
@@ -90,9 +94,9 @@ def segment_path(directory: Path, number: int) -> Path:
     return directory / f"{number:016x}{SEGMENT_SUFFIX}"
 
 
-def numbers(files: FileSystem, directory: Path) -> list[int]:
+def list_segment_numbers(files: FileSystem, directory: Path) -> list[int]:
     """Return the numbers of the segments in a directory, in ascending order."""
-    found = map(_FILE_NAME_PATTERN.fullmatch, files.names(directory))
+    found = map(_FILE_NAME_PATTERN.fullmatch, files.list_directory(directory))
     return sorted(int(match[1], 16) for match in found if match is not None)
 
 
@@ -106,49 +110,56 @@ class OpenSegment:
     def __init__(
         self, files: FileSystem, descriptor: int, header: SegmentHeader, databases: set[bytes]
     ) -> None:
-        self._files, self._descriptor, self._databases = files, descriptor, databases
+        self._file_system, self._descriptor, self._database_ids = files, descriptor, databases
         self.header = header
-        self.capacity = files.size(descriptor)
-        self.end = self.synced = self.required_sync_offset = header.synced
-        self._written_sync_mark_offset = self._durable_sync_mark_offset = header.synced
-        self._zeroed_offset = min(self.end + JOURNAL_ZERO_BYTES, self.capacity)
+        self.capacity_bytes = files.size(descriptor)
+        self.end_offset = self.synced_offset = self.required_sync_offset = header.synced_offset
+        self._written_sync_mark_offset = self._durable_sync_mark_offset = header.synced_offset
+        self._zero_filled_end_offset = min(
+            self.end_offset + JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes
+        )
 
     @property
     def needs_sync_mark(self) -> bool:
         """Whether some fsynced records lack a durable sync mark, a later record which proves that they were fsynced."""
-        return min(self.required_sync_offset, self.synced) > self._durable_sync_mark_offset
+        return min(self.required_sync_offset, self.synced_offset) > self._durable_sync_mark_offset
 
     @property
-    def databases(self) -> int:
+    def database_count(self) -> int:
         """The number of databases that have records in this segment."""
-        return len(self._databases)
+        return len(self._database_ids)
 
     def has_space_for(self, size: int) -> bool:
         """Return whether `size` bytes of records fit, together with the record that later marks them as fsynced."""
-        return self.end + size + SYNCED.size <= self.capacity
+        return self.end_offset + size + SYNCED.size_bytes <= self.capacity_bytes
 
     def append(self, records: Sequence[RecordFields]) -> list[RecordLocation]:
         """Write records, which must fit, with one system call. After an error the segment must not be written to."""
-        encoder = RecordEncoder(self.header.number, self.header.salt, self.end, self.synced, self._databases)
+        encoder = RecordEncoder(
+            self.header.number, self.header.salt, self.end_offset, self.synced_offset, self._database_ids
+        )
         locations = [encoder.add(one) for one in records]
         ahead = 0  # zeros to write after the records: none while the next records will overwrite zeros anyway
-        if encoder.end > self._zeroed_offset and encoder.end - self.end < JOURNAL_ZERO_BYTES:
-            ahead = min(JOURNAL_ZERO_BYTES, self.capacity - encoder.end)
-        self._files.pwrite(self._descriptor, encoder.to_bytes(zeros=ahead), self.end)
-        self._zeroed_offset = max(self._zeroed_offset, encoder.end + ahead)
-        self.end, self._written_sync_mark_offset = encoder.end, self.synced
-        if any(one.kind not in NO_FSYNC_KINDS for one in records):
-            self.required_sync_offset = self.end
+        if (
+            encoder.end_offset > self._zero_filled_end_offset
+            and encoder.end_offset - self.end_offset < JOURNAL_ZERO_FILL_AHEAD_BYTES
+        ):
+            ahead = min(JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes - encoder.end_offset)
+        self._file_system.pwrite(self._descriptor, encoder.to_bytes(zeros=ahead), self.end_offset)
+        self._zero_filled_end_offset = max(self._zero_filled_end_offset, encoder.end_offset + ahead)
+        self.end_offset, self._written_sync_mark_offset = encoder.end_offset, self.synced_offset
+        if any(one.kind not in RECORD_KINDS_WITHOUT_FSYNC for one in records):
+            self.required_sync_offset = self.end_offset
         return locations
 
     def sync(self) -> None:
         """Make everything written durable. After an error the segment must not be written to."""
-        self._files.fdatasync(self._descriptor)
-        self.synced, self._durable_sync_mark_offset = self.end, self._written_sync_mark_offset
+        self._file_system.fdatasync(self._descriptor)
+        self.synced_offset, self._durable_sync_mark_offset = self.end_offset, self._written_sync_mark_offset
 
     def close(self) -> None:
         """Close the segment file without an fsync."""
-        self._files.close(self._descriptor)
+        self._file_system.close(self._descriptor)
 
 
 def create(
@@ -160,13 +171,13 @@ def create(
     order until one fits on the disk. If none does, this raises `StorageFull` and changes nothing.
     """
     with translate_disk_full(directory):
-        descriptor = files.open(directory / _SPARE_FILE_NAME, create=True)
+        descriptor = files.open(directory / _PREALLOCATED_FILE_NAME, create=True)
         try:
             _allocate_first_fitting_size(files, descriptor, sizes)
             files.pwrite(descriptor, encode_header(header) + body, 0)
-            _write_zeros(files, descriptor, header.synced)
+            _write_zeros(files, descriptor, header.synced_offset)
             files.fdatasync(descriptor)
-            files.rename(directory / _SPARE_FILE_NAME, segment_path(directory, header.number))
+            files.rename(directory / _PREALLOCATED_FILE_NAME, segment_path(directory, header.number))
         except OSError:
             files.close(descriptor)
             raise
@@ -174,10 +185,10 @@ def create(
     return descriptor
 
 
-def prepare(files: FileSystem, directory: Path, size: int) -> bool:
+def preallocate_next_segment(files: FileSystem, directory: Path, size: int) -> bool:
     """Preallocate the file for the next segment. Return False if there is no space."""
     with suppress(StorageFull), translate_disk_full(directory):
-        descriptor = files.open(directory / _SPARE_FILE_NAME, create=True)
+        descriptor = files.open(directory / _PREALLOCATED_FILE_NAME, create=True)
         try:
             _allocate_first_fitting_size(files, descriptor, [size])
         finally:
@@ -200,6 +211,6 @@ def _allocate_first_fitting_size(files: FileSystem, descriptor: int, sizes: Sequ
 
 def _write_zeros(files: FileSystem, descriptor: int, end: int) -> None:
     """Write zeros after the offset `end`, because an fsync is slower for blocks that have never been written."""
-    ahead = min(JOURNAL_ZERO_BYTES, files.size(descriptor) - end)
+    ahead = min(JOURNAL_ZERO_FILL_AHEAD_BYTES, files.size(descriptor) - end)
     if ahead > 0:
         files.pwrite(descriptor, bytes(ahead), end)

@@ -12,8 +12,8 @@ from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.service.links import ActorLink
-from raylite.actors.service.service import Service
+from raylite.actors.service.links import ReconnectingActorLink
+from raylite.actors.service.service import ActorService
 from raylite.actors.stream.server import reject_request
 from raylite.policies import limits
 from raylite.policies.errors import Error
@@ -27,25 +27,25 @@ A single miss is not enough, because a stall of this process can cause it.
 """
 MAX_UNANSWERED_PINGS: Final = 16
 """Unanswered heartbeats after which the connection to a follower is closed and opened again."""
-FOLLOWER_REFRESH_SECONDS: Final = 10.0
+FOLLOWER_LIST_REFRESH_SECONDS: Final = 10.0
 """Interval at which the primaries are asked which followers they use."""
 LOG_CHECK_INTERVAL_SECONDS: Final = 60.0
 """Interval between requests that ask a follower which logs it lacks, or between attempts to replace it."""
-RESUME_PAUSE_SECONDS: Final = 0.02
+PAUSE_BETWEEN_REPAIRS_SECONDS: Final = 0.02
 """Pause between the repairs that two primaries start for one follower, so that repairs do not delay queries."""
 
-ListPrimaries = Callable[[], Iterable[Primary]]
+PrimariesGetter = Callable[[], Iterable[Primary]]
 
 
 class FollowerMonitor:
     """Monitors the followers of a host's primaries, with one heartbeat per follower for all of its databases."""
 
-    def __init__(self, host: Service, primaries: ListPrimaries) -> None:
-        self._host, self._primaries = host, primaries
+    def __init__(self, host: ActorService, primaries: PrimariesGetter) -> None:
+        self._host, self._get_primaries = host, primaries
         self._heartbeats: dict[str, _FollowerHeartbeat] = {}
 
     @property
-    def silent(self) -> tuple[str, ...]:
+    def silent_followers(self) -> tuple[str, ...]:
         """The followers that do not respond."""
         return tuple(name for name, one in self._heartbeats.items() if one.is_silent)
 
@@ -53,7 +53,7 @@ class FollowerMonitor:
         """Keep a heartbeat running to each follower that the host's primaries use, until cancelled."""
         try:
             while True:
-                replicators = _iter_replicators(self._primaries)
+                replicators = _iter_replicators(self._get_primaries)
                 names = {
                     member.follower
                     for replicator in replicators
@@ -62,8 +62,8 @@ class FollowerMonitor:
                 for name in sorted(self._heartbeats.keys() - names):
                     self._heartbeats.pop(name).close()
                 for name in sorted(names - self._heartbeats.keys()):
-                    self._heartbeats[name] = _FollowerHeartbeat(self._host, name, self._primaries)
-                await asyncio.sleep(FOLLOWER_REFRESH_SECONDS if names else PING_INTERVAL_SECONDS)
+                    self._heartbeats[name] = _FollowerHeartbeat(self._host, name, self._get_primaries)
+                await asyncio.sleep(FOLLOWER_LIST_REFRESH_SECONDS if names else PING_INTERVAL_SECONDS)
         finally:
             for one in self._heartbeats.values():
                 one.close()
@@ -72,113 +72,117 @@ class FollowerMonitor:
 class _FollowerHeartbeat:
     """Pings one follower. Has the primaries repair its logs when it returns, or replace it if it stays silent."""
 
-    def __init__(self, host: Service, name: str, primaries: ListPrimaries) -> None:
-        self._name, self._primaries = name, primaries
-        self._heard_at, self._missed_pings = boottime(), 0
-        self._next_check_at = -math.inf
-        self._link = ActorLink(
-            host, name, on_up=lambda _: self._check_soon(), on_down=lambda: None, handler=reject_request
+    def __init__(self, host: ActorService, name: str, primaries: PrimariesGetter) -> None:
+        self._follower_name, self._get_primaries = name, primaries
+        self._last_response_at, self._missed_pings = boottime(), 0
+        self._next_log_check_at = -math.inf
+        self._link = ReconnectingActorLink(
+            host,
+            name,
+            on_up=lambda _: self._schedule_log_check(),
+            on_down=lambda: None,
+            handler=reject_request,
         )
-        self._tasks = host.spawn(self._send_heartbeats()), host.spawn(self._repair())
+        self._tasks = host.spawn(self._send_heartbeats()), host.spawn(self._run_repair_loop())
 
     @property
     def is_silent(self) -> bool:
         return self._missed_pings >= MISSED_PINGS_UNTIL_SILENT
 
     @property
-    def _is_gone(self) -> bool:
-        return boottime() - self._heard_at >= limits.FOLLOWER_GONE_SECONDS
+    def _is_presumed_dead(self) -> bool:
+        return boottime() - self._last_response_at >= limits.FOLLOWER_GONE_SECONDS
 
     def close(self) -> None:
         self._link.close()
         for task in self._tasks:
             task.cancel()
 
-    def _check_soon(self) -> None:
-        self._next_check_at = -math.inf
+    def _schedule_log_check(self) -> None:
+        self._next_log_check_at = -math.inf
 
     async def _send_heartbeats(self) -> None:
         while True:
             await asyncio.sleep(PING_INTERVAL_SECONDS)
             if await self._ping():
                 if self.is_silent:
-                    self._check_soon()
-                    for replicator in _iter_replicators(self._primaries):
-                        replicator.core.on_follower_responsive(self._name)
-                        if self._is_gone:  # a failed replacement is no problem any more
+                    self._schedule_log_check()
+                    for replicator in _iter_replicators(self._get_primaries):
+                        replicator.core.on_follower_responsive(self._follower_name)
+                        if self._is_presumed_dead:  # a failed replacement is no problem any more
                             replicator.request_membership_review()
-                self._heard_at, self._missed_pings = boottime(), 0
+                self._last_response_at, self._missed_pings = boottime(), 0
             else:
                 self._missed_pings += 1
                 if self._missed_pings == MISSED_PINGS_UNTIL_SILENT:
-                    for replicator in _iter_replicators(self._primaries):
-                        replicator.core.on_follower_silent(self._name, self._heard_at)
+                    for replicator in _iter_replicators(self._get_primaries):
+                        replicator.core.on_follower_silent(self._follower_name, self._last_response_at)
 
     async def _ping(self) -> bool:
         connection = self._link.connection
         if connection is None:
             return False
         try:
-            await connection.ping(limits.PEER_SILENCE_SECONDS)
+            await connection.ping(limits.PEER_UNRESPONSIVE_SECONDS)
         except Error:
-            if connection.waiting >= MAX_UNANSWERED_PINGS:
+            if connection.pending_request_count >= MAX_UNANSWERED_PINGS:
                 connection.close("the follower does not respond")
             return False
         return True
 
-    async def _repair(self) -> None:
+    async def _run_repair_loop(self) -> None:
         while True:
             await asyncio.sleep(PING_INTERVAL_SECONDS)
-            if boottime() < self._next_check_at or (self.is_silent and not self._is_gone):
+            if boottime() < self._next_log_check_at or (self.is_silent and not self._is_presumed_dead):
                 continue
-            self._next_check_at = boottime() + LOG_CHECK_INTERVAL_SECONDS
+            self._next_log_check_at = boottime() + LOG_CHECK_INTERVAL_SECONDS
             if self.is_silent:
                 await self._request_replacement()
             else:
                 with contextlib.suppress(Error):  # a new connection or the next interval repeats the check
-                    await self._check_logs()
+                    await self._check_for_missing_logs()
 
-    async def _check_logs(self) -> None:
+    async def _check_for_missing_logs(self) -> None:
         """Ask the follower which logs it lacks, and resume replication on the primaries that have work for it.
 
         One request covers all databases.
         """
-        connection, dependents = self._link.connection, self._dependent_replicators()
+        connection, dependents = self._link.connection, self._replicators_using_follower()
         if connection is None or not dependents:
             return
         request = m.CheckLogs(
             "",
-            tuple((replicator.core.database, incarnation) for replicator, incarnation in dependents),
-            tuple(replicator.core.committed for replicator, _ in dependents),
+            tuple((replicator.core.database_id, incarnation) for replicator, incarnation in dependents),
+            tuple(replicator.core.commit_position for replicator, _ in dependents),
         )
         reply = await connection.call(request)
-        missing = set(reply.databases if isinstance(reply, m.MissingLogs) else ())
+        missing = set(reply.database_ids if isinstance(reply, m.MissingLogs) else ())
         for replicator, _ in dependents:
             if replicator.is_idle:
-                replicator.core.on_follower_responsive(self._name)
+                replicator.core.on_follower_responsive(self._follower_name)
         for replicator, _ in dependents:
             if not self.is_silent and (
-                replicator.core.database in missing or replicator.has_pending_work_for(self._name)
+                replicator.core.database_id in missing or replicator.has_pending_work_for(self._follower_name)
             ):
-                replicator.resume()
-                await asyncio.sleep(RESUME_PAUSE_SECONDS)
+                replicator.resume_replication()
+                await asyncio.sleep(PAUSE_BETWEEN_REPAIRS_SECONDS)
 
     async def _request_replacement(self) -> None:
-        for replicator, _ in self._dependent_replicators():
+        for replicator, _ in self._replicators_using_follower():
             if self.is_silent:
-                replicator.core.on_follower_silent(self._name, self._heard_at)
+                replicator.core.on_follower_silent(self._follower_name, self._last_response_at)
                 replicator.request_membership_review()
-                await asyncio.sleep(RESUME_PAUSE_SECONDS)
+                await asyncio.sleep(PAUSE_BETWEEN_REPAIRS_SECONDS)
 
-    def _dependent_replicators(self) -> list[tuple[Replicator, str]]:
+    def _replicators_using_follower(self) -> list[tuple[Replicator, str]]:
         """Return the replicators that use this follower, each with the follower's incarnation in that database."""
         return [
             (replicator, member.incarnation)
-            for replicator in _iter_replicators(self._primaries)
+            for replicator in _iter_replicators(self._get_primaries)
             for member in replicator.core.followers_to_connect
-            if member.follower == self._name and replicator.core.leader is not None
+            if member.follower == self._follower_name and replicator.core.leader is not None
         ]
 
 
-def _iter_replicators(primaries: ListPrimaries) -> Iterator[Replicator]:
+def _iter_replicators(primaries: PrimariesGetter) -> Iterator[Replicator]:
     return (one.replicator for one in primaries() if one.replicator is not None)

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from raylite.actors.hosting import ProcessContext
 from raylite.actors.ports.cluster import ActorEnvironment
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.policies.hosting import GuestConfig, guest_name
 from raylite.policies.system import PrimaryConfig
 
@@ -35,38 +35,46 @@ class Guest:
     """A primary or replica that runs inside a host, from its assignment until it stops.
 
     Attributes:
-        version: The version of the newest assignment that named this guest.
-        failures: How many times in a row the guest crashed or was fenced before this start.
+        assignment_version: The version of the newest assignment that named this guest.
+        consecutive_failures: How many times in a row the guest crashed or was fenced before this start.
         service: The `Primary` or `Replica` object, while the guest is RUNNING or STOPPING.
-        wait_ended_event: Set when the guest starts, or is stopped before it has started.
-        stopped: Set in the state STOPPED.
+        started_or_stopped_event: Set when the guest starts, or is stopped before it has started.
+        stopped_event: Set in the state STOPPED.
     """
 
     def __init__(self, config: GuestConfig, version: int, failures: int = 0) -> None:
-        self.name, self.config, self.version, self.failures = guest_name(config), config, version, failures
+        self.name, self.config, self.assignment_version, self.consecutive_failures = (
+            guest_name(config),
+            config,
+            version,
+            failures,
+        )
         self.state = GuestState.WAITING
         self.service: GuestService | None = None
         self.started_at = 0.0
-        self.wait_ended_event, self.stopped = asyncio.Event(), asyncio.Event()
+        self.started_or_stopped_event, self.stopped_event = asyncio.Event(), asyncio.Event()
 
     def start(
-        self, host: Service, hosting: ProcessContext, ended: Callable[[Guest, BaseException | None], None]
+        self,
+        host: ActorService,
+        hosting: ProcessContext,
+        ended: Callable[[Guest, BaseException | None], None],
     ) -> GuestService:
         """Create and start the primary or replica. `ended` is called if it crashes, or exits because it was fenced."""
-        surroundings = GuestSurroundings(host.surroundings, lambda error: ended(self, error))
+        surroundings = GuestEnvironment(host.environment, lambda error: ended(self, error))
         if isinstance(self.config, PrimaryConfig):
             self.service = Primary(self.config, host.settings, surroundings, hosting)
         else:
             self.service = Replica(self.config, host.settings, surroundings, hosting)
-        self.service.responder.join_host(host.responder)
+        self.service.query_responder.share_totals_with_host(host.query_responder)
         self.state = GuestState.RUNNING
-        self.wait_ended_event.set()
+        self.started_or_stopped_event.set()
         return self.service
 
     def fence(self) -> None:
         """Stop serving at once. From here on the primary or replica has no effect on other actors."""
         self.state = GuestState.STOPPING
-        self.wait_ended_event.set()
+        self.started_or_stopped_event.set()
         if self.service is not None:
             self.service.fence()
 
@@ -75,28 +83,28 @@ class Guest:
         if self.service is not None:
             await self.service.stop()
         self.state, self.service = GuestState.STOPPED, None
-        self.stopped.set()
+        self.stopped_event.set()
 
 
-class GuestSurroundings:
+class GuestEnvironment:
     """The `ActorEnvironment` of a guest.
 
     A call that would end a dedicated actor's process stops only this guest, and leaves the host running.
     """
 
     def __init__(self, host: ActorEnvironment, ended: Callable[[BaseException | None], None]) -> None:
-        self._host, self._ended = host, ended
+        self._host_environment, self._on_ended = host, ended
 
     @property
-    def peers(self) -> Peers:
+    def peers(self) -> PeerActorClient:
         """The interface for calls to other actors, which all guests of the host share."""
-        return self._host.peers
+        return self._host_environment.peers
 
-    def host(self) -> str:
+    def node_address(self) -> str:
         """Return the address at which other nodes reach this node."""
-        return self._host.host()
+        return self._host_environment.node_address()
 
-    async def ensure_spare_worker(self, mark: Path) -> None:
+    async def ensure_spare_worker_process(self, mark: Path) -> None:
         """Do nothing. A guest restarts inside a host, so it needs no spare worker process."""
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
@@ -105,14 +113,14 @@ class GuestSurroundings:
     def start_log_file(self, folder: Path, actor: str) -> None:
         """Do nothing, because the guest writes to the log file that its host has opened."""
 
-    def leave(self) -> None:
+    def request_exit(self) -> None:
         """Stop this guest. The host keeps running."""
-        self._ended(None)
+        self._on_ended(None)
 
     def exit(self) -> None:
         """Stop this guest. The host's process does not exit."""
-        self._ended(None)
+        self._on_ended(None)
 
     def crash(self, error: BaseException) -> None:
         """Stop this guest after a fault. It is fenced by the time this method returns."""
-        self._ended(error)
+        self._on_ended(error)

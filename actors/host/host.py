@@ -14,14 +14,14 @@ from raylite.actors.host.followers import FollowerMonitor
 from raylite.actors.host.guests import GuestSupervisor
 from raylite.actors.host.load import BookmarkReporter, LoadSampler
 from raylite.actors.host.monitor import GuestMonitor
-from raylite.actors.host.uploads import flush_all
+from raylite.actors.host.uploads import flush_all_primaries
 from raylite.actors.hosting import ProcessContext
 from raylite.actors.platform import machine, threads
 from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.primary import Primary
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.policies import limits
-from raylite.policies.hosting import Assignments, GuestBookmarks, GuestMissing, HostReport
+from raylite.policies.hosting import GuestBookmarks, GuestMissing, HostAssignments, HostReport
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.policies.system import Settings
 
@@ -31,11 +31,11 @@ GUEST_BUFFER_BUDGET_BYTES: Final = 1 << 30
 """Budget for the guests' replication windows, idempotency keys and bookmark histories."""
 _MEMORY_RELEASE_INTERVAL_SECONDS: Final = 10.0
 """Shortest interval at which the memory of closed guests is returned to the operating system."""
-_HOST_FILE_DESCRIPTORS: Final = 256
+_RESERVED_FILE_DESCRIPTORS: Final = 256
 """File descriptors that a host's process keeps for Ray and for connections."""
 
 
-class Host(Service):
+class Host(ActorService):
     """An actor that runs the primaries and replicas that the registry assigns to it. It starts with none.
 
     Args:
@@ -50,21 +50,27 @@ class Host(Service):
         self, name: str, region: str, settings: Settings, surroundings: ActorEnvironment, descriptors: int = 0
     ) -> None:
         super().__init__(name, region, settings, surroundings)
-        descriptors = descriptors or machine.here.descriptor_limit() - _HOST_FILE_DESCRIPTORS
-        self._capacity = max(1, min(settings.config.host_capacity, descriptors // FILE_DESCRIPTORS_PER_GUEST))
-        self._hosting = ProcessContext.shared(self)
+        descriptors = descriptors or machine.current_machine.descriptor_limit() - _RESERVED_FILE_DESCRIPTORS
+        self._max_guests = max(
+            1, min(settings.config.host_capacity, descriptors // FILE_DESCRIPTORS_PER_GUEST)
+        )
+        self._process_context = ProcessContext.for_host(self)
         self._report_due_event = asyncio.Event()
-        self.guests = GuestSupervisor(self, self._hosting, self._report_due_event.set)
-        self._followers = FollowerMonitor(self, self._primaries)
-        self._load, self._bookmarks, self._monitor = LoadSampler(), BookmarkReporter(), GuestMonitor()
+        self.guests = GuestSupervisor(self, self._process_context, self._report_due_event.set)
+        self._follower_monitor = FollowerMonitor(self, self._running_primaries)
+        self._load_sampler, self._bookmark_reporter, self._actor_monitor = (
+            LoadSampler(),
+            BookmarkReporter(),
+            GuestMonitor(),
+        )
         self._report_due_event.set()
-        self.spawn(self._followers.run())
+        self.spawn(self._follower_monitor.run())
         self.spawn(self._check_guests())
-        self.spawn(self._release_memory())
+        self.spawn(self._release_memory_periodically())
 
-    async def assign(self, change: Assignments) -> None:
+    async def assign(self, change: HostAssignments) -> None:
         """Start and stop guests as the registry says. Return once the closed guests have released their directories."""
-        await self.guests.assign(change)
+        await self.guests.apply_assignments(change)
 
     async def report(self, seconds: float, kept: Collection[str] = ()) -> HostReport:
         """Return the host's load and health report after `seconds`, or as soon as the registry must act.
@@ -77,31 +83,31 @@ class Host(Service):
                 await self._report_due_event.wait()
         self._report_due_event.clear()
         guests = self.guests
-        idle, busy = self._load.sample(guests.running(), frozenset(kept))
+        idle, busy = self._load_sampler.sample(guests.running_services(), frozenset(kept))
         return HostReport(
             self._current_capacity(),
-            guests.sync_request,
-            tuple(guests.stuck),
+            guests.pending_sync_request_id,
+            tuple(guests.stuck_actor_names),
             idle,
             busy,
-            self._followers.silent,
+            self._follower_monitor.silent_followers,
         )
 
-    async def bookmarks(self, source: str, version: int) -> GuestBookmarks:
+    async def changed_bookmarks(self, source: str, version: int) -> GuestBookmarks:
         """Return the guests' log positions that changed since the earlier response that `source` and `version` name."""
-        return self._bookmarks.changes_since(source, version, self.guests.running())
+        return self._bookmark_reporter.changes_since(source, version, self.guests.running_services())
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:
         """Call a method of the named guest, as Ray would call it on a dedicated actor.
 
         Return `GuestMissing` if that guest does not run in this host.
         """
-        service = await self.guests.wait_for(actor)
+        service = await self.guests.wait_for_service(actor)
         return GuestMissing() if service is None else await getattr(service, method)(*arguments)
 
-    def find_guest(self, actor: str) -> Service | None:
+    def find_guest(self, actor: str) -> ActorService | None:
         """Return the running primary or replica with this name, or None."""
-        return self.guests.find(actor)
+        return self.guests.find_running_service(actor)
 
     async def status(self) -> ActorStatus:
         """Return the host's state with the totals and problems of its guests."""
@@ -112,23 +118,25 @@ class Host(Service):
             os.getpid(),
             "serving",
             databases=len(self.guests),
-            capacity=self._capacity,
-            problems=self.port_problems(),
-            work=msgspec.structs.replace(self.responder.work),
+            capacity=self._max_guests,
+            problems=self.listen_port_errors(),
+            work=msgspec.structs.replace(self.query_responder.query_totals),
         )
-        return self._monitor.summarize(own)
+        return self._actor_monitor.summarize_host_status(own)
 
-    async def busiest(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
+    async def busiest_actor_statuses(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
         """Return the status of the busiest guests that match `pattern`, and of those of the named databases."""
-        return await self._monitor.busiest(self.guests.running(), pattern, names)
+        return await self._actor_monitor.busiest_actor_statuses(
+            self.guests.running_services(), pattern, names
+        )
 
     async def queries(self) -> list[QueryInFlight]:
         """Return the queries in progress of all guests."""
-        return [query for guest in self.guests.running() for query in await guest.queries()]
+        return [query for guest in self.guests.running_services() for query in await guest.queries()]
 
     async def flush(self) -> dict[str, str]:
         """Upload the committed writes of all running primaries. Return the reasons for failures, by guest."""
-        return await flush_all(self._primaries())
+        return await flush_all_primaries(self._running_primaries())
 
     def fence(self) -> None:
         """Stop serving at once, in the host and in all its guests."""
@@ -139,27 +147,27 @@ class Host(Service):
         """Stop the guests while they can still release their leases, then the host."""
         await self.guests.stop()
         await super().stop()
-        await self._hosting.stop()
+        await self._process_context.stop()
 
     def _current_capacity(self) -> int:
         """Return how many guests the host can hold.
 
         The number is reduced while the guests' buffers exceed their budget, so that idle guests hibernate.
         """
-        buffer_bytes = sum(one.memory_bytes for one in self.guests.running())
+        buffer_bytes = sum(one.memory_bytes for one in self.guests.running_services())
         if buffer_bytes <= GUEST_BUFFER_BUDGET_BYTES:
-            return self._capacity
-        return max(1, min(self._capacity, len(self.guests) * GUEST_BUFFER_BUDGET_BYTES // buffer_bytes))
+            return self._max_guests
+        return max(1, min(self._max_guests, len(self.guests) * GUEST_BUFFER_BUDGET_BYTES // buffer_bytes))
 
-    def _primaries(self) -> Iterator[Primary]:
-        return (one for one in self.guests.running() if isinstance(one, Primary))
+    def _running_primaries(self) -> Iterator[Primary]:
+        return (one for one in self.guests.running_services() if isinstance(one, Primary))
 
     async def _check_guests(self) -> None:
         while True:
             await asyncio.sleep(limits.METRICS_SECONDS)
-            await self._monitor.check(self.guests.running())
+            await self._actor_monitor.check_due_actors(self.guests.running_services())
 
-    async def _release_memory(self) -> None:
+    async def _release_memory_periodically(self) -> None:
         """Periodically return the memory of closed guests to the operating system.
 
         glibc keeps freed memory in the arena of the thread that allocated it, and the next guest may use another.
@@ -167,6 +175,6 @@ class Host(Service):
         closed = 0
         while True:
             await asyncio.sleep(_MEMORY_RELEASE_INTERVAL_SECONDS)
-            if closed != self.guests.closed:
-                closed = self.guests.closed
-                await threads.run(machine.here.release_memory)
+            if closed != self.guests.stopped_actor_count:
+                closed = self.guests.stopped_actor_count
+                await threads.run_in_thread(machine.current_machine.release_memory)

@@ -13,9 +13,9 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.hosting import GuestBookmarks
 
 MAX_REPORTED_IDLE_GUESTS: Final = 64
-"""The most idle guests that a host lists in `HostReport.idle`."""
+"""The most idle guests that a host lists in `HostReport.idle_actors`."""
 MAX_REPORTED_BUSY_GUESTS: Final = 8
-"""The most busy guests that a host lists in `HostReport.busy`."""
+"""The most busy guests that a host lists in `HostReport.busy_actors`."""
 _MIN_RATE_WINDOW_SECONDS: Final = 0.5
 """The shortest period over which a guest's queries per second are measured."""
 
@@ -27,9 +27,9 @@ class LoadSampler:
     """Ranks guests by their idle time and by their rate of queries."""
 
     def __init__(self) -> None:
-        self._counted_at = boottime()
+        self._last_sampled_at = boottime()
         self._query_counts: dict[str, int] = {}
-        self._busy: GuestRanking = ()
+        self._busiest_actors: GuestRanking = ()
 
     def sample(
         self, services: Iterable[GuestService], kept: Container[str]
@@ -39,21 +39,24 @@ class LoadSampler:
         idle = (
             (one.name, seconds)
             for one in running
-            if one.name not in kept and (seconds := one.idleness.seconds) > 0
+            if one.name not in kept and (seconds := one.idleness.idle_seconds) > 0
         )
-        seconds_passed = boottime() - self._counted_at
+        seconds_passed = boottime() - self._last_sampled_at
         if seconds_passed >= _MIN_RATE_WINDOW_SECONDS:
             before, self._query_counts = (
                 self._query_counts,
-                {one.name: one.responder.work.queries for one in running},
+                {one.name: one.query_responder.query_totals.queries for one in running},
             )
             rates = (
                 (name, added / seconds_passed)
                 for name, count in self._query_counts.items()
                 if (added := count - before.get(name, 0)) > 0
             )
-            self._busy, self._counted_at = _top_guests(MAX_REPORTED_BUSY_GUESTS, rates), boottime()
-        return _top_guests(MAX_REPORTED_IDLE_GUESTS, idle), self._busy
+            self._busiest_actors, self._last_sampled_at = (
+                _top_guests(MAX_REPORTED_BUSY_GUESTS, rates),
+                boottime(),
+            )
+        return _top_guests(MAX_REPORTED_IDLE_GUESTS, idle), self._busiest_actors
 
 
 def _top_guests(count: int, pairs: Iterable[tuple[str, float]]) -> GuestRanking:
@@ -64,7 +67,7 @@ class BookmarkReporter:
     """Tells the routing actor which guests' log positions have changed, so that it can compute replica lag."""
 
     def __init__(self) -> None:
-        self._reporter_id, self._version = token_hex(8), 0
+        self._reporter_id, self._report_version = token_hex(8), 0
         self._reported_positions: dict[str, Bookmark | None] = {}
 
     def changes_since(self, source: str, version: int, services: Iterable[GuestService]) -> GuestBookmarks:
@@ -72,14 +75,16 @@ class BookmarkReporter:
 
         A caller that missed that response gets the position of every guest.
         """
-        before = self._reported_positions if (source, version) == (self._reporter_id, self._version) else {}
+        before = (
+            self._reported_positions if (source, version) == (self._reporter_id, self._report_version) else {}
+        )
         now = self._reported_positions = {one.name: one.position for one in services}
         changed = {
             name: str(position or "")
             for name, position in now.items()
             if name not in before or before[name] is not position
         }
-        self._version += 1
+        self._report_version += 1
         return GuestBookmarks(
-            self._reporter_id, self._version, dict.fromkeys(before.keys() - now.keys(), "") | changed
+            self._reporter_id, self._report_version, dict.fromkeys(before.keys() - now.keys(), "") | changed
         )

@@ -13,13 +13,13 @@ from raylite.actors.platform import log
 from raylite.policies import limits
 from raylite.policies.patterns import matches_pattern
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import database_of
+from raylite.policies.system import database_of_actor
 
 _IDLE_GUESTS_PER_CHECK: Final = 20
 """The number of idle, healthy guests whose status each periodic check reads, in round-robin order."""
 _MAX_LISTED_PROBLEMS: Final = 5
 _EMPTY_STATUS: Final = ActorStatus("", "", "", 0, "")
-BUSIEST_GUESTS: Final = 100
+MAX_LISTED_BUSIEST_GUESTS: Final = 100
 """The most guests that a host lists as its busiest, for `raylite top` and the web page."""
 
 
@@ -30,27 +30,27 @@ class GuestMonitor:
     """
 
     def __init__(self) -> None:
-        self._last: dict[GuestService, ActorStatus] = {}
+        self._last_statuses: dict[GuestService, ActorStatus] = {}
         self._new_guests: set[GuestService] = set()
         self._recent_query_counts: dict[GuestService, int] = {}
-        self._lag_ms = 0.0
+        self._max_replica_lag_ms = 0.0
 
-    def _statuses_of_established_guests(self) -> list[ActorStatus]:
+    def _statuses_excluding_new_actors(self) -> list[ActorStatus]:
         """Return the last status of each guest that was checked more than once.
 
         Guests that have just started are left out, because a busy host always has some.
         """
-        return [status for one, status in self._last.items() if one not in self._new_guests]
+        return [status for one, status in self._last_statuses.items() if one not in self._new_guests]
 
-    def summarize(self, host: ActorStatus) -> ActorStatus:
+    def summarize_host_status(self, host: ActorStatus) -> ActorStatus:
         """Return the host's status with its guests' problems, total sizes, largest lag and weakest quorum added."""
-        guests = self._last.values()
-        primaries = (one for one in self._statuses_of_established_guests() if one.needed)
+        guests = self._last_statuses.values()
+        primaries = (one for one in self._statuses_excluding_new_actors() if one.needed)
         weakest = min(primaries, key=lambda one: one.answering - one.needed, default=host)
         return msgspec.structs.replace(
             host,
             problems=(*host.problems, *self.problems),
-            lag_ms=self._lag_ms,
+            lag_ms=self._max_replica_lag_ms,
             wal_bytes=sum(one.wal_bytes for one in guests),
             database_bytes=sum(one.database_bytes for one in guests),
             under_way=sum(one.under_way for one in guests),
@@ -59,27 +59,27 @@ class GuestMonitor:
             verified_seconds=max((one.verified_seconds or 0.0 for one in guests), default=0.0),
         )
 
-    async def busiest(
+    async def busiest_actor_statuses(
         self, services: Iterable[GuestService], pattern: str, names: Collection[str]
     ) -> list[ActorStatus]:
         """Return the status of the busiest guests whose databases match `pattern`, and of the databases in `names`."""
 
         def rank(one: GuestService) -> tuple[int, float]:
-            last = self._last.get(one)
-            since_check = one.responder.work.queries - (last.work.queries if last else 0)
-            return self._recent_query_counts.get(one, 0) + since_check, -one.idleness.seconds
+            last = self._last_statuses.get(one)
+            since_check = one.query_responder.query_totals.queries - (last.work.queries if last else 0)
+            return self._recent_query_counts.get(one, 0) + since_check, -one.idleness.idle_seconds
 
         running = [*services]
-        matching = (one for one in running if matches_pattern(database_of(one.name), pattern))
-        chosen = heapq.nlargest(BUSIEST_GUESTS, matching, key=rank)
-        chosen += [one for one in running if database_of(one.name) in names]
-        return [await _status_of(one) for one in dict.fromkeys(chosen)]
+        matching = (one for one in running if matches_pattern(database_of_actor(one.name), pattern))
+        chosen = heapq.nlargest(MAX_LISTED_BUSIEST_GUESTS, matching, key=rank)
+        chosen += [one for one in running if database_of_actor(one.name) in names]
+        return [await _copy_actor_status(one) for one in dict.fromkeys(chosen)]
 
     @property
     def problems(self) -> tuple[str, ...]:
         """The guests' problems at the last status check. A problem that several guests have appears once."""
         guests_of: dict[str, list[str]] = {}
-        for status in self._statuses_of_established_guests():
+        for status in self._statuses_excluding_new_actors():
             for problem in status.problems:
                 guests_of.setdefault(problem, []).append(status.actor)
         lines = [
@@ -90,35 +90,35 @@ class GuestMonitor:
         more = [f"{hidden:,} more problems of databases in this host are in the node's log"]
         return (*lines[:_MAX_LISTED_PROBLEMS], *(more if hidden > 0 else ()))
 
-    async def check(self, services: Iterable[GuestService]) -> None:
+    async def check_due_actors(self, services: Iterable[GuestService]) -> None:
         """Check the status of the guests that are due, and log what has changed."""
         running = dict.fromkeys(one for one in services if not one.is_fenced)
-        self._last = {one: status for one, status in self._last.items() if one in running}
-        due = dict.fromkeys([*self._last][:_IDLE_GUESTS_PER_CHECK])
+        self._last_statuses = {one: status for one, status in self._last_statuses.items() if one in running}
+        due = dict.fromkeys([*self._last_statuses][:_IDLE_GUESTS_PER_CHECK])
         for one in running:
-            last = self._last.get(one)
+            last = self._last_statuses.get(one)
             if (
                 last is None
                 or one in self._new_guests
                 or last.problems
-                or one.idleness.seconds < 2 * limits.METRICS_SECONDS
+                or one.idleness.idle_seconds < 2 * limits.METRICS_SECONDS
             ):
                 due[one] = None
-        new, self._new_guests = self._new_guests, {one for one in due if one not in self._last}
-        self._recent_query_counts, self._lag_ms = {}, 0.0
+        new, self._new_guests = self._new_guests, {one for one in due if one not in self._last_statuses}
+        self._recent_query_counts, self._max_replica_lag_ms = {}, 0.0
         for one in due:
-            status = await _status_of(one)
-            before = self._last.pop(one, _EMPTY_STATUS)
-            self._last[one] = status
+            status = await _copy_actor_status(one)
+            before = self._last_statuses.pop(one, _EMPTY_STATUS)
+            self._last_statuses[one] = status
             self._recent_query_counts[one] = status.work.queries - before.work.queries
             if before.bookmark not in ("", status.bookmark):  # otherwise the lag describes an old write
-                self._lag_ms = max(self._lag_ms, status.lag_ms or 0.0)
+                self._max_replica_lag_ms = max(self._max_replica_lag_ms, status.lag_ms or 0.0)
             if one not in self._new_guests:
-                for event in log.changes(_EMPTY_STATUS if one in new else before, status):
+                for event in log.status_change_events(_EMPTY_STATUS if one in new else before, status):
                     log.write_event(event)
 
 
-async def _status_of(guest: GuestService) -> ActorStatus:
+async def _copy_actor_status(guest: GuestService) -> ActorStatus:
     """Return a guest's status with a copy of its counters, which would otherwise keep changing."""
     status = await guest.status()
     return msgspec.structs.replace(status, work=msgspec.structs.replace(status.work))

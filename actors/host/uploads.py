@@ -15,13 +15,13 @@ MAX_CONCURRENT_FLUSHES: Final = 32
 """The most primaries of one host that flush to cold storage at a time. They share the host's upload threads."""
 
 
-async def flush_all(primaries: Iterable[Primary]) -> dict[str, str]:
+async def flush_all_primaries(primaries: Iterable[Primary]) -> dict[str, str]:
     """Upload each primary's committed writes to cold storage. Return the reasons for failures, by primary name.
 
-    All uploads together may take `limits.COLD_FLUSH_SECONDS`.
+    All uploads together may take `limits.COLD_FLUSH_TIMEOUT_SECONDS`.
     """
     waiting = [*primaries]
-    failures = {one.name: f"no response within {limits.COLD_FLUSH_SECONDS:g} s" for one in waiting}
+    failures = {one.name: f"no response within {limits.COLD_FLUSH_TIMEOUT_SECONDS:g} s" for one in waiting}
 
     async def work() -> None:
         while waiting:
@@ -34,6 +34,6 @@ async def flush_all(primaries: Iterable[Primary]) -> dict[str, str]:
                 del failures[primary.name]
 
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(limits.COLD_FLUSH_SECONDS):
+        async with asyncio.timeout(limits.COLD_FLUSH_TIMEOUT_SECONDS):
             await asyncio.gather(*(work() for _ in range(MAX_CONCURRENT_FLUSHES)))
     return failures

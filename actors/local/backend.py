@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from raylite.actors.local.system import LocalSystem
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.policies import limits
 from raylite.policies.system import Settings
 
@@ -23,20 +23,22 @@ class InProcessBackend:
     is_connected = True
 
     def __init__(self, path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> None:
-        self.path, self._run = path, run
+        self.data_directory, self._run_coroutine = path, run
         self.system = LocalSystem(path)
-        self.peers = Peers(self.system.call_process)
+        self.peers = PeerActorClient(self.system.call_process)
 
     def start(self, overrides: Mapping[str, Any]) -> Settings:
         """Start the system, and return the settings for its clients."""
-        settings: Settings = self._run(self.system.start(overrides), limits.START_SECONDS)
+        settings: Settings = self._run_coroutine(
+            self.system.start(overrides), limits.ACTOR_START_TIMEOUT_SECONDS
+        )
         # A directory that does not exist makes clients query the replicas instead of reading their files.
-        return msgspec.structs.replace(settings, data_dir=str(self.path / "elsewhere"))
+        return msgspec.structs.replace(settings, data_dir=str(self.data_directory / "elsewhere"))
 
-    def flush(self) -> str:
+    def flush_to_cold_storage(self) -> str:
         """Do nothing. Pending writes stay in the data directory, and the next start uploads them to cold storage."""
         return ""
 
     def close(self) -> None:
         """Stop all actors, and unlock the data directory."""
-        self._run(self.system.stop(), limits.START_SECONDS)
+        self._run_coroutine(self.system.stop(), limits.ACTOR_START_TIMEOUT_SECONDS)

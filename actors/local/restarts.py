@@ -12,9 +12,9 @@ from typing import Final
 from raylite.actors.platform import machine
 from raylite.policies.backoff import Backoff
 
-BACKOFF: Final = Backoff(0.1, 10.0)
+RESTART_BACKOFF: Final = Backoff(0.1, 10.0)
 """Delays of the restarts of an actor that keeps failing."""
-HEALTHY_SECONDS: Final = 30.0
+FAILURE_RESET_SECONDS: Final = 30.0
 """Time without a failure after which an actor's earlier failures are forgotten."""
 
 
@@ -23,22 +23,24 @@ class RestartScheduler:
 
     def __init__(self) -> None:
         self._timers: dict[str, asyncio.TimerHandle] = {}
-        self._failures: dict[str, tuple[int, float]] = {}
+        self._recent_failures_by_actor: dict[str, tuple[int, float]] = {}
         """The number of an actor's consecutive failures, and the time of the last one."""
 
     def schedule(self, name: str, start: Callable[[], object]) -> None:
         """Count a failure of an actor that has stopped, and call `start` when its restart is due."""
         loop = asyncio.get_running_loop()
         now = loop.time()
-        self._failures = {
-            one: last for one, last in self._failures.items() if now - last[1] < HEALTHY_SECONDS
+        self._recent_failures_by_actor = {
+            one: last
+            for one, last in self._recent_failures_by_actor.items()
+            if now - last[1] < FAILURE_RESET_SECONDS
         }
-        earlier, _ = self._failures.get(name, (0, now))
-        self._failures[name] = earlier + 1, now
+        earlier, _ = self._recent_failures_by_actor.get(name, (0, now))
+        self._recent_failures_by_actor[name] = earlier + 1, now
         self.cancel(name)
         if earlier:
-            delay = BACKOFF.delay(earlier - 1, machine.here.random())
-            self._timers[name] = loop.call_later(delay, self._start, name, start)
+            delay = RESTART_BACKOFF.delay_seconds(earlier - 1, machine.current_machine.random())
+            self._timers[name] = loop.call_later(delay, self._on_restart_due, name, start)
         else:
             start()
 
@@ -52,6 +54,6 @@ class RestartScheduler:
         for name in [*self._timers]:
             self.cancel(name)
 
-    def _start(self, name: str, start: Callable[[], object]) -> None:
+    def _on_restart_due(self, name: str, start: Callable[[], object]) -> None:
         del self._timers[name]
         start()

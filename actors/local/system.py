@@ -20,19 +20,24 @@ from raylite.actors.local.restarts import RestartScheduler
 from raylite.actors.platform import machine
 from raylite.actors.ports.actors import (
     HostMethods,
+    InternalRegistryMethods,
     PrimaryMethods,
-    Registrar,
     RegistryMethods,
     RoutingMethods,
 )
-from raylite.actors.ports.cluster import ActorProcessState, DiskSurvey
-from raylite.actors.ports.peers import Peers
-from raylite.actors.ports.rpc import NOT_RUNNING_REASON, describe_actor, remote, through_host
+from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
+from raylite.actors.ports.peers import PeerActorClient
+from raylite.actors.ports.rpc import (
+    NOT_RUNNING_REASON,
+    describe_actor,
+    make_actor_proxy,
+    route_calls_through_host,
+)
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.startup import data_format
 from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
@@ -44,14 +49,14 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import checked_config
 from raylite.policies.errors import Error, NotAllowed, Unreachable
-from raylite.policies.hosting import HOST_PREFIX
-from raylite.policies.placement.storage_nodes import HELD_NODES_SCOPE, SurveyScope
+from raylite.policies.hosting import HOST_NAME_PREFIX
+from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, JournalScanScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
-    REGISTRY,
-    ROUTING,
-    FollowerSite,
+    REGISTRY_ACTOR_NAME,
+    ROUTING_ACTOR_NAME,
+    FollowerLocation,
     Node,
     PrimaryConfig,
     Settings,
@@ -75,28 +80,28 @@ class LocalSystem:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path, self._directory = path, DataDirectory(path)
-        self._factories: dict[str, Callable[[_LocalEnvironment], Any]] = {}
-        self._surroundings: dict[str, _LocalEnvironment] = {}
-        self._services: dict[str, Any] = {}
-        self._stopping: set[asyncio.Task[None]] = set()
+        self.path, self._data_directory = path, DataDirectory(path)
+        self._actor_factories: dict[str, Callable[[_LocalActorEnvironment], Any]] = {}
+        self._actor_environments: dict[str, _LocalActorEnvironment] = {}
+        self._actors_by_name: dict[str, Any] = {}
+        self._actor_stop_tasks: set[asyncio.Task[None]] = set()
         self._restart_scheduler = RestartScheduler()
         self._is_stopping = False
 
     async def start(self, overrides: Mapping[str, float | str] | None = None) -> Settings:
         """Create the system or reopen the stored one. See `start_system` for `overrides` and the errors."""
         self._loop = asyncio.get_running_loop()
-        await asyncio.to_thread(data_format.check, self._directory.path)
-        self._directory.lock()
-        await asyncio.to_thread(self._directory.wait_for_journal_locks)
-        checked_config(overrides, self._directory.read_config())  # fail before anything is changed
-        record = self._directory.ensure_record((self._directory.read_contents(),))
+        await asyncio.to_thread(data_format.check_stored_formats, self._data_directory.path)
+        self._data_directory.lock()
+        await asyncio.to_thread(self._data_directory.wait_for_journal_locks)
+        checked_config(overrides, self._data_directory.read_config())  # fail before anything is changed
+        record = self._data_directory.ensure_system_record((self._data_directory.read_contents(),))
         key, cold = (
             derive_key(record.secret.encode(), record.system_id),
-            claim_cold_storage(self._directory, record, ""),
+            claim_cold_storage(self._data_directory, record, ""),
         )
-        path, regions = str(self._directory.path), Regions()
-        retention = self._directory.update_retention(0)
+        path, regions = str(self._data_directory.path), Regions()
+        retention = self._data_directory.update_retention_seconds(0)
         settings = Settings(
             record.system_id,
             path,
@@ -107,7 +112,7 @@ class LocalSystem:
             cold,
             0.0,
             retention,
-            self._directory.update_config(overrides),
+            self._data_directory.update_config(overrides),
         )
         await asyncio.to_thread(check_local_machine, settings, _LOOPBACK)
         names = [follower_name(number) for number in range(limits.FOLLOWERS)]
@@ -116,7 +121,9 @@ class LocalSystem:
         await asyncio.gather(
             *(self.call_process(name, "endpoint") for name in names)
         )  # waits until their journals are open
-        members = self._directory.registry_members() or await self._join(record, names)
+        members = self._data_directory.registry_members() or await self._choose_first_registry_members(
+            record, names
+        )
         base = recovered_log_base(record.rebuilt, members) if record.rebuilt else None
         answers = [
             await self._call_follower(
@@ -124,16 +131,16 @@ class LocalSystem:
             )
             for one in members.current
         ]
-        data_format.check_follower_responses(answers)
-        sites = tuple(FollowerSite(name, LOCAL_NODE, LOCAL_NODE) for name in names)
+        data_format.check_followers_support_format(answers)
+        sites = tuple(FollowerLocation(name, LOCAL_NODE, LOCAL_NODE) for name in names)
         cluster = _LocalCluster(self, settings)
         config = registry_config(record.registry_id, members, LOCAL_NODE)
-        self.start_routing()
+        self.start_routing_actor()
         self.start_actor(
-            REGISTRY,
+            REGISTRY_ACTOR_NAME,
             lambda surroundings: Registry(config, settings, surroundings, cluster, sites, record.rebuilt),
         )
-        await self.call_process(REGISTRY, "ready", seconds=limits.START_SECONDS)
+        await self.call_process(REGISTRY_ACTOR_NAME, "ready", seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
         return settings
 
     def _start_follower(self, name: str, settings: Settings) -> None:
@@ -142,88 +149,97 @@ class LocalSystem:
             lambda surroundings: Follower(name, LOCAL_NODE, follower_directory(name), settings, surroundings),
         )
 
-    async def _join(self, record: SystemRecord, names: Sequence[str]) -> Members:
+    async def _choose_first_registry_members(self, record: SystemRecord, names: Sequence[str]) -> Members:
         joined = [await self._call_follower(name, m.Join(record.registry_id)) for name in names]
         named = zip(names, joined, strict=True)
         members = Members(
             tuple(Member(name, one.incarnation) for name, one in named if isinstance(one, m.Joined))
         )
-        self._directory.set_registry_members(members)
+        self._data_directory.set_registry_members(members)
         return members
 
-    async def _call_follower(self, follower: str, message: m.ToFollower) -> object:
+    async def _call_follower(self, follower: str, message: m.FollowerRequest) -> object:
         """Send a message to a follower, and return its response."""
         answer: bytes = await self.call_process(follower, "ask", encode_payload(message))
         return decode_payload(answer)
 
-    def start_actor(self, name: str, make: Callable[[_LocalEnvironment], Any]) -> None:
+    def start_actor(self, name: str, make: Callable[[_LocalActorEnvironment], Any]) -> None:
         """Create an actor with the factory `make`, unless an actor with this name is already running."""
-        if name not in self._services:
+        if name not in self._actors_by_name:
             self._restart_scheduler.cancel(name)
-            self._factories[name], self._surroundings[name] = make, _LocalEnvironment(self, name)
-            self._services[name] = make(self._surroundings[name])
+            self._actor_factories[name], self._actor_environments[name] = (
+                make,
+                _LocalActorEnvironment(self, name),
+            )
+            self._actors_by_name[name] = make(self._actor_environments[name])
 
-    def start_routing(self) -> None:
+    def start_routing_actor(self) -> None:
         """Start the routing actor, unless it is running."""
-        self.start_actor(ROUTING, Routing)
+        self.start_actor(ROUTING_ACTOR_NAME, Routing)
 
     async def stop_actor(self, name: str) -> None:
         """Stop an actor, without a restart."""
         self._restart_scheduler.cancel(name)
-        if name in self._services:
-            await self._remove_and_fence(name).stop()
+        if name in self._actors_by_name:
+            await self._remove_and_fence_actor(name).stop()
 
-    def leave(self, name: str, surroundings: _LocalEnvironment) -> None:
+    def stop_calling_actor(self, name: str, surroundings: _LocalActorEnvironment) -> None:
         """Stop the actor instance that was given this environment. A newer actor with the same name keeps running."""
-        if self._surroundings.get(name) is surroundings:
-            self._spawn(self._remove_and_fence(name).stop())
+        if self._actor_environments.get(name) is surroundings:
+            self._start_actor_stop_task(self._remove_and_fence_actor(name).stop())
 
-    def crash(self, name: str, surroundings: _LocalEnvironment, error: BaseException) -> None:
+    def crash_and_restart_actor(
+        self, name: str, surroundings: _LocalActorEnvironment, error: BaseException
+    ) -> None:
         """Simulate a process crash of the actor instance that was given this environment: fence it, then restart it."""
-        if self._surroundings.get(name) is surroundings:
+        if self._actor_environments.get(name) is surroundings:
             traceback.print_exception(error)
-            make = self._factories[name]
-            self._spawn(self._restart(name, self._remove_and_fence(name), make))
+            make = self._actor_factories[name]
+            self._start_actor_stop_task(
+                self._stop_and_schedule_restart(name, self._remove_and_fence_actor(name), make)
+            )
 
-    def _remove_and_fence(self, name: str) -> Any:
-        service = self._services.pop(name)
-        del self._factories[name], self._surroundings[name]
-        if isinstance(service, Service | Registry):
+    def _remove_and_fence_actor(self, name: str) -> Any:
+        service = self._actors_by_name.pop(name)
+        del self._actor_factories[name], self._actor_environments[name]
+        if isinstance(service, ActorService | Registry):
             service.fence()
         return service
 
-    async def _restart(self, name: str, service: Any, make: Callable[[_LocalEnvironment], Any]) -> None:
+    async def _stop_and_schedule_restart(
+        self, name: str, service: Any, make: Callable[[_LocalActorEnvironment], Any]
+    ) -> None:
         await service.stop()
         if not self._is_stopping:
             self._restart_scheduler.schedule(name, lambda: self.start_actor(name, make))
 
-    def _spawn(self, work: Any) -> None:
+    def _start_actor_stop_task(self, work: Any) -> None:
         task = self._loop.create_task(work)
-        self._stopping.add(task)
-        task.add_done_callback(self._stopping.discard)
+        self._actor_stop_tasks.add(task)
+        task.add_done_callback(self._actor_stop_tasks.discard)
 
     @property
-    def copies(self) -> list[str]:
+    def primary_and_replica_names(self) -> list[str]:
         """The names of all primaries and replicas."""
-        return [name for name in self._services if name.startswith(("primary:", "replica:"))]
+        return [name for name in self._actors_by_name if name.startswith(("primary:", "replica:"))]
 
     @property
-    def hosts(self) -> list[str]:
+    def host_actor_names(self) -> list[str]:
         """The names of all host actors, each of which runs many primaries and replicas."""
-        return [name for name in self._services if name.startswith(HOST_PREFIX)]
+        return [name for name in self._actors_by_name if name.startswith(HOST_NAME_PREFIX)]
 
-    def is_running(self, name: str) -> bool:
+    def is_actor_running(self, name: str) -> bool:
         """Return whether the named actor is running."""
-        return name in self._services
+        return name in self._actors_by_name
 
     async def call_process(
-        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+        self, actor: str, method: str, *arguments: object, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
     ) -> Any:
         """Call a method of a named top-level actor, from any event loop. Implements `ActorCall`.
 
         It does not reach the primaries and replicas that run inside a host actor.
         """
-        work = self._invoke(actor, method, arguments)
+        work = self._invoke_actor_method(actor, method, arguments)
         try:
             async with asyncio.timeout(seconds):
                 if asyncio.get_running_loop() is self._loop:
@@ -234,8 +250,8 @@ class LocalSystem:
                 describe_actor(actor), f"no response to the {method!r} request within {seconds:g} s"
             ) from None
 
-    async def _invoke(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
-        service = self._services.get(actor)
+    async def _invoke_actor_method(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
+        service = self._actors_by_name.get(actor)
         if service is None:
             raise Unreachable(describe_actor(actor), NOT_RUNNING_REASON)
         try:
@@ -251,23 +267,29 @@ class LocalSystem:
         """Stop all actors, callers first and followers last. Then unlock the data directory."""
         self._is_stopping = True
         self._restart_scheduler.cancel_all()
-        for name in [REGISTRY, *self.copies, *self.hosts, ROUTING, *self._services]:
+        for name in [
+            REGISTRY_ACTOR_NAME,
+            *self.primary_and_replica_names,
+            *self.host_actor_names,
+            ROUTING_ACTOR_NAME,
+            *self._actors_by_name,
+        ]:
             await self.stop_actor(name)
-        await asyncio.gather(*self._stopping, return_exceptions=True)
-        self._directory.unlock()
+        await asyncio.gather(*self._actor_stop_tasks, return_exceptions=True)
+        self._data_directory.unlock()
 
 
-class _LocalEnvironment:
+class _LocalActorEnvironment:
     """Implements `ActorEnvironment` and `RoutingEnvironment` without Ray. Each start of an actor gets a new one."""
 
     def __init__(self, system: LocalSystem, name: str) -> None:
-        self._system, self._name = system, name
-        self.peers = Peers(system.call_process)
+        self._system, self._actor_name = system, name
+        self.peers = PeerActorClient(system.call_process)
 
-    def host(self) -> str:
+    def node_address(self) -> str:
         return _LOOPBACK
 
-    async def ensure_spare_worker(self, marker: Path) -> None:
+    async def ensure_spare_worker_process(self, marker: Path) -> None:
         """Do nothing, because an actor needs no process of its own."""
 
     def start_log_file(self, folder: Path, actor: str) -> None:
@@ -276,22 +298,22 @@ class _LocalEnvironment:
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Do nothing, because metrics are exported through Ray, which a local system does not use."""
 
-    def leave(self) -> None:
-        self._system.leave(self._name, self)
+    def request_exit(self) -> None:
+        self._system.stop_calling_actor(self._actor_name, self)
 
     def exit(self) -> None:
-        self._system.leave(self._name, self)
+        self._system.stop_calling_actor(self._actor_name, self)
 
     def crash(self, error: BaseException) -> None:
-        self._system.crash(self._name, self, error)
+        self._system.crash_and_restart_actor(self._actor_name, self, error)
 
     async def replace_registry(self, node: str) -> None:
         """Do nothing, because there is no other node."""
 
-    async def store_policy(self, policy: bytes) -> None:
+    async def store_routing_policy(self, policy: bytes) -> None:
         """Do nothing, because the routing actor keeps the policy in memory and lives as long as the system."""
 
-    async def load_policy(self) -> bytes:
+    async def load_routing_policy(self) -> bytes:
         return b""
 
 
@@ -301,22 +323,29 @@ class _LocalCluster:
     def __init__(self, system: LocalSystem, settings: Settings) -> None:
         self._system, self._settings = system, settings
 
-    def actor(
-        self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = limits.CALL_SECONDS
+    def actor_proxy(
+        self,
+        kind: Callable[..., T],
+        name: str,
+        *,
+        host: str = "",
+        seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> T:
-        return remote(kind, through_host(self._system.call_process, host), name, seconds)
+        return make_actor_proxy(
+            kind, route_calls_through_host(self._system.call_process, host), name, seconds
+        )
 
     async def start_host(
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
     ) -> None:
         # The hosts share half of the process's file descriptors. The rest is for the program and the other actors.
-        descriptors = machine.here.descriptor_limit() // 2 // self._settings.config.hosts_per_node
+        descriptors = machine.current_machine.descriptor_limit() // 2 // self._settings.config.hosts_per_node
         self._system.start_actor(
             name, lambda surroundings: Host(name, region, self._settings, surroundings, descriptors)
         )
 
-    async def hosts(self) -> Sequence[str]:
-        return self._system.hosts
+    async def host_names(self) -> Sequence[str]:
+        return self._system.host_actor_names
 
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
@@ -334,33 +363,35 @@ class _LocalCluster:
             lambda surroundings: Replica(config, self._settings, surroundings),
         )
 
-    async def kill(self, actor: str) -> None:
+    async def kill_actor(self, actor: str) -> None:
         await self._system.stop_actor(actor)
 
-    async def copies(self) -> Sequence[str]:
-        return self._system.copies
+    async def dedicated_actor_names(self) -> Sequence[str]:
+        return self._system.primary_and_replica_names
 
-    async def whereabouts(self, actor: str) -> ActorProcessState:
+    async def actor_process_state(self, actor: str) -> ActorProcessState:
         return (
             ActorProcessState(LOCAL_NODE, pid=os.getpid())
-            if self._system.is_running(actor)
+            if self._system.is_actor_running(actor)
             else ActorProcessState()
         )
 
-    async def publish(self, table: RoutingTable) -> None:
-        await self.actor(Routing, ROUTING).publish(table)
+    async def publish_routing_table(self, table: RoutingTable) -> None:
+        await self.actor_proxy(Routing, ROUTING_ACTOR_NAME).publish(table)
 
-    async def published(self) -> int:
-        return await self.actor(Routing, ROUTING, seconds=limits.LIVENESS_CHECK_SECONDS).published()
+    async def routing_table_version(self) -> int:
+        return await self.actor_proxy(
+            Routing, ROUTING_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_SECONDS
+        ).published()
 
-    async def replace_routing(self) -> None:
-        await self.kill(ROUTING)
-        self._system.start_routing()
+    async def replace_routing_actor(self) -> None:
+        await self.kill_actor(ROUTING_ACTOR_NAME)
+        self._system.start_routing_actor()
 
     async def nodes(self) -> list[Node]:
         return [Node(LOCAL_NODE, LOCAL_NODE)]
 
-    async def draining(self) -> Mapping[str, bool]:
+    async def draining_nodes(self) -> Mapping[str, bool]:
         return {}
 
     async def request_drain(self, node: str, is_requested: bool) -> None:
@@ -369,21 +400,25 @@ class _LocalCluster:
                 "draining a node of a `raylite.local()` system", "Such a system has no Ray nodes."
             )
 
-    async def gateways(self) -> Sequence[str]:
+    async def gateway_names(self) -> Sequence[str]:
         return ()
 
     async def move_gateway(self, name: str, node: str) -> None:
         """Do nothing, because there is no gateway."""
 
-    async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
+    async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:
         """Do nothing, because no follower of a local system is ever stopped permanently."""
 
-    async def survey(
-        self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
-    ) -> DiskSurvey:
-        return DiskSurvey(tuple(sites))
+    async def scan_disks_and_start_followers(
+        self,
+        sites: Sequence[FollowerLocation],
+        *,
+        spare: bool,
+        scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+    ) -> DiskScanResult:
+        return DiskScanResult(tuple(sites))
 
-    async def note_registry_members(self, members: Members) -> None:
+    async def store_registry_members(self, members: Members) -> None:
         """Do nothing. A local system always has the same five followers, so their names need not be stored."""
 
 
@@ -391,5 +426,5 @@ if TYPE_CHECKING:  # calls by name rely on each actor class implementing its int
 
     def _interfaces(
         registry: Registry, primary: Primary, host: Host, routing: Routing
-    ) -> tuple[RegistryMethods, Registrar, PrimaryMethods, HostMethods, RoutingMethods]:
+    ) -> tuple[RegistryMethods, InternalRegistryMethods, PrimaryMethods, HostMethods, RoutingMethods]:
         return registry, registry, primary, host, routing

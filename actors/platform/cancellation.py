@@ -15,5 +15,5 @@ def cancel(number: int) -> None:
     if not number:  # 0 stands for every query without a number, of all databases
         return
     cancelled_queries[number] = None
-    if len(cancelled_queries) > limits.CANCELLED_QUERIES:
+    if len(cancelled_queries) > limits.MAX_KEPT_CANCELLED_QUERY_IDS:
         del cancelled_queries[next(iter(cancelled_queries))]

@@ -28,17 +28,17 @@ from raylite.policies.errors import LimitExceeded
 
 M = TypeVar("M")
 
-POLL_SECONDS: Final = 0.02
+PIPE_POLL_SECONDS: Final = 0.02
 """The longest time for which the parent blocks in one send or receive, before it can check for a timeout."""
 PARENT_WATCH_THREAD_NAME: Final = "raylite"
 """The name of the thread with which a child watches its parent."""
 _PARENT_CHECK_SECONDS: Final = 0.25
 """The interval at which a child checks that its parent is alive. A thread that holds the GIL can delay the check."""
-_ALARM_GRACE_SECONDS: Final = 2.0
+_KILL_ALARM_GRACE_SECONDS: Final = 2.0
 """How long after its deadline SIGALRM kills a child process, in case the parent is paused or gone."""
 _REAP_TIMEOUT_SECONDS: Final = 1.0
 """Maximum wait for a killed child. A process that is blocked on a disk cannot exit until the disk responds."""
-_RECEIVE_BYTES: Final = 64 << 10
+_DEFAULT_RECEIVE_BYTES: Final = 64 << 10
 _LARGE_RECEIVE_BYTES: Final = 1 << 20
 """The maximum size of one read from the pipe, once the message is known to be large."""
 _LENGTH_PREFIX: Final = struct.Struct("<Q")
@@ -50,8 +50,8 @@ if directory:
     package = sys.modules["raylite"] = type(sys)("raylite")
     package.__path__ = [directory]
 from importlib import import_module
-from raylite.actors.platform.child import Parent
-import_module(module).main(setup, Parent(int(descriptor), int(parent_pid)))
+from raylite.actors.platform.child import PipeToParent
+import_module(module).main(setup, PipeToParent(int(descriptor), int(parent_pid)))
 """
 """The child's program. It gets the parent's module path, which a Ray runtime environment may have changed.
 
@@ -63,7 +63,7 @@ _PACKAGE_DIRECTORY: Final = str(Path(__file__).absolute().parents[2])
 class Pipe(Protocol):
     """One end of the byte stream between a parent process and its child.
 
-    `send` and `receive` block, in the parent for at most `POLL_SECONDS`. Both raise `EOFError` or `OSError` if the
+    `send` and `receive` block, in the parent for at most `PIPE_POLL_SECONDS`. Both raise `EOFError` or `OSError` if the
     other process has exited.
     """
 
@@ -81,14 +81,14 @@ class MessageCodec(Generic[M]):
     """The encoder, decoder and size limit for one end of a `MessageChannel`, which receives messages of type `M`.
 
     Attributes:
-        max_bytes: The size of the largest message that this end accepts.
-        description: How an error describes a larger message.
+        max_message_bytes: The size of the largest message that this end accepts.
+        description_in_size_error: How an error describes a larger message.
     """
 
     encoder: msgspec.msgpack.Encoder
     decoder: msgspec.msgpack.Decoder[M]
-    max_bytes: int = sys.maxsize
-    description: str = "a message"
+    max_message_bytes: int = sys.maxsize
+    description_in_size_error: str = "a message"
 
 
 class MessageChannel(Generic[M]):
@@ -99,7 +99,7 @@ class MessageChannel(Generic[M]):
 
     def __init__(self, pipe: Pipe, codec: MessageCodec[M]) -> None:
         self._pipe, self._codec = pipe, codec
-        self._received = bytearray()
+        self._receive_buffer = bytearray()
 
     def send(self, *messages: object, check: Callable[[], None] | None = None) -> None:
         """Send messages in one write, so that the other process wakes once."""
@@ -116,14 +116,16 @@ class MessageChannel(Generic[M]):
 
     def receive(self, check: Callable[[], None] | None = None) -> M:
         """Return the next message. Raise `ValueError` if it is invalid, and `LimitExceeded` if it is too large."""
-        received, codec, wanted = self._received, self._codec, _RECEIVE_BYTES
+        received, codec, wanted = self._receive_buffer, self._codec, _DEFAULT_RECEIVE_BYTES
         if not received:
             received += self._pipe.receive(wanted)
         while True:
             if len(received) >= _LENGTH_PREFIX.size:
                 (size,) = _LENGTH_PREFIX.unpack_from(received)
-                if size > codec.max_bytes:
-                    raise LimitExceeded(codec.description, size, codec.max_bytes, "bytes")
+                if size > codec.max_message_bytes:
+                    raise LimitExceeded(
+                        codec.description_in_size_error, size, codec.max_message_bytes, "bytes"
+                    )
                 if len(received) >= (end := _LENGTH_PREFIX.size + size):
                     message = codec.decoder.decode(memoryview(received)[_LENGTH_PREFIX.size : end])
                     del received[:end]
@@ -138,7 +140,7 @@ class ChildProcess:
     """A Python process, and the parent's end of its `Pipe`. Raises `OSError` if the process cannot be started.
 
     Args:
-        module: The module whose `main(setup_json, parent)` the child runs. `parent` is a `Parent`.
+        module: The module whose `main(setup_json, parent)` the child runs. `parent` is a `PipeToParent`.
         setup: What the child needs to know at its start. It is passed on the command line, as JSON.
         runs_user_code: If set, the child is a complete Python that keeps the parent's standard output. It leads its own
             process group, so that `kill` also ends the processes that it starts. Otherwise the child skips `site`, and
@@ -168,7 +170,7 @@ class ChildProcess:
         with theirs:
             try:
                 # The kernel's timeouts need one system call for each message, whereas Python's need two.
-                timeout = struct.pack("ll", 0, int(POLL_SECONDS * 1e6))
+                timeout = struct.pack("ll", 0, int(PIPE_POLL_SECONDS * 1e6))
                 self._socket.setblocking(True)  # whatever `socket.setdefaulttimeout` says
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeout)
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)
@@ -212,7 +214,7 @@ class ChildProcess:
 
     def resident_bytes(self) -> int:
         """Return the resident set size of the child process in bytes."""
-        return machine.here.resident_bytes(self.pid)
+        return machine.current_machine.resident_bytes(self.pid)
 
     def kill(self) -> int | None:
         """End and reap the child. Return its `Popen.returncode`. Safe to repeat."""
@@ -231,7 +233,7 @@ class ChildProcess:
         return self._process.returncode
 
 
-class Parent:
+class PipeToParent:
     """A child process's end of the pipe to its parent. Once this object exists, the child exits if its parent dies."""
 
     def __init__(self, descriptor: int, pid: int) -> None:
@@ -257,12 +259,12 @@ class Parent:
 
     def wait_for_data(self, seconds: float) -> bool:
         """Wait until `receive` would not block. Return False after `seconds`."""
-        return machine.here.wait_until_ready(self._socket.fileno(), seconds, writing=False)
+        return machine.current_machine.wait_until_ready(self._socket.fileno(), seconds, writing=False)
 
 
 def set_kill_alarm(seconds: float) -> None:
     """Set a SIGALRM timer that kills this child process shortly after `seconds`. `clear_kill_alarm` cancels it."""
-    signal.setitimer(signal.ITIMER_REAL, max(0.0, seconds) + _ALARM_GRACE_SECONDS)
+    signal.setitimer(signal.ITIMER_REAL, max(0.0, seconds) + _KILL_ALARM_GRACE_SECONDS)
 
 
 def clear_kill_alarm() -> None:

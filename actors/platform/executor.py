@@ -27,11 +27,15 @@ class DaemonExecutor(Executor):
     """Runs calls on up to `max_workers` daemon threads, which start on demand and exit when idle."""
 
     def __init__(self, max_workers: int, name: str, idle_seconds: float = _IDLE_TIMEOUT_SECONDS) -> None:
-        self._max_workers, self._name, self._idle_timeout_seconds = max_workers, name, idle_seconds
+        self._max_workers, self._thread_name_prefix, self._idle_timeout_seconds = (
+            max_workers,
+            name,
+            idle_seconds,
+        )
         self._is_shut_down = False
-        self._reset()
+        self._reset_process_state()
 
-    def _reset(self) -> None:
+    def _reset_process_state(self) -> None:
         self._call_queue: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = (
             queue.SimpleQueue()
         )
@@ -44,13 +48,15 @@ class DaemonExecutor(Executor):
         """Schedule a call. Raise `RuntimeError` after `shutdown`."""
         future: Future[T] = Future()
         if self._pid != os.getpid():  # a forked child has none of the threads
-            self._reset()
+            self._reset_process_state()
         with self._lock:
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             if len(self._workers) <= len(self._unfinished_futures) and len(self._workers) < self._max_workers:
                 worker = threading.Thread(
-                    target=self._work, name=f"{self._name}_{len(self._workers)}", daemon=True
+                    target=self._run_worker_loop,
+                    name=f"{self._thread_name_prefix}_{len(self._workers)}",
+                    daemon=True,
                 )
                 worker.start()
                 self._workers.append(worker)
@@ -72,9 +78,9 @@ class DaemonExecutor(Executor):
             for worker in workers:
                 worker.join()
 
-    def _work(self) -> None:
+    def _run_worker_loop(self) -> None:
         while (call := self._next_call()) is not None:
-            self._run(*call)
+            self._run_call(*call)
             del call  # an idle thread must not keep the arguments and the result alive
 
     def _next_call(self) -> tuple[Future[Any], Callable[[], Any]] | None:
@@ -88,7 +94,7 @@ class DaemonExecutor(Executor):
                         self._workers.remove(threading.current_thread())
                         return None
 
-    def _run(self, future: Future[T], work: Callable[[], T]) -> None:
+    def _run_call(self, future: Future[T], work: Callable[[], T]) -> None:
         try:
             _run_and_set_future(future, work)
         finally:
@@ -96,7 +102,7 @@ class DaemonExecutor(Executor):
                 self._unfinished_futures.discard(future)
 
 
-class ExecutorLane(Executor):
+class ConcurrencyLimitedExecutor(Executor):
     """Runs calls in order on a shared pool, at most `limit` at a time. It has no thread of its own.
 
     Each call joins the back of the pool's queue only when this executor is below its limit, so busy executors take
@@ -104,32 +110,34 @@ class ExecutorLane(Executor):
     """
 
     def __init__(self, pool: Executor, limit: int = 1) -> None:
-        self._pool, self._max_running = pool, limit
+        self._shared_pool, self._max_running_calls = pool, limit
         self._lock = threading.Lock()
-        self._waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
-        self._running = 0
+        self._queued_calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
+        self._running_call_count = 0
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Submit a call to the shared pool, or queue it here if the concurrency limit is reached. Return its future."""
         future: Future[T] = Future()
         work = partial(fn, *args, **kwargs)
         with self._lock:
-            if self._running < self._max_running:
-                self._pool.submit(self._run, future, work)
-                self._running += 1
+            if self._running_call_count < self._max_running_calls:
+                self._shared_pool.submit(self._run_call_and_submit_next, future, work)
+                self._running_call_count += 1
             else:
-                self._waiting.append((future, work))
+                self._queued_calls.append((future, work))
         return future
 
-    def _run(self, future: Future[T], work: Callable[[], T]) -> None:
+    def _run_call_and_submit_next(self, future: Future[T], work: Callable[[], T]) -> None:
         try:
             _run_and_set_future(future, work)
         finally:
             with self._lock:
-                if self._waiting:
-                    self._pool.submit(partial(self._run, *self._waiting.popleft()))
+                if self._queued_calls:
+                    self._shared_pool.submit(
+                        partial(self._run_call_and_submit_next, *self._queued_calls.popleft())
+                    )
                 else:
-                    self._running -= 1
+                    self._running_call_count -= 1
 
 
 def _run_and_set_future(future: Future[T], work: Callable[[], T]) -> None:

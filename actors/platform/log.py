@@ -24,10 +24,10 @@ import msgspec
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import database_of
+from raylite.policies.system import database_of_actor
 
 FILE_NAME: Final = "raylite.jsonl"
-DONE: Final = "done"
+AUDIT_OUTCOME_DONE: Final = "done"
 """The outcome of an administrative action that succeeded."""
 _NUMBER_PATTERN: Final = re.compile(r"(?<![\w:.-])\d[\d.,]*")
 _ROOT_LOGGER: Final = logging.getLogger("raylite")
@@ -71,7 +71,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     bookmark: str = ""
 
 
-def audit(record: AuditRecord) -> None:
+def write_audit_record(record: AuditRecord) -> None:
     """Log an administrative action."""
     _AUDIT_LOGGER.info(msgspec.json.encode(record).decode())
 
@@ -88,14 +88,14 @@ def write_failure(actor: str, error: BaseException) -> None:
     The traceback is included unless the exception is a raylite error.
     """
     event = Event(
-        "end", f"{type(error).__name__}: {error}", actor.partition(":")[0], database=database_of(actor)
+        "end", f"{type(error).__name__}: {error}", actor.partition(":")[0], database=database_of_actor(actor)
     )
     _EVENT_LOGGER.warning(
         msgspec.json.encode(event).decode(), exc_info=None if isinstance(error, Error) else error
     )
 
 
-def changes(before: ActorStatus, now: ActorStatus) -> Iterator[Event]:
+def status_change_events(before: ActorStatus, now: ActorStatus) -> Iterator[Event]:
     """Yield a log event for each difference between two statuses of an actor.
 
     A difference is a new state, a new problem or a solved problem.
@@ -110,24 +110,24 @@ def changes(before: ActorStatus, now: ActorStatus) -> Iterator[Event]:
 
 def _problems_not_in(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
     """Return the problems that are not among `others`. Problems that differ only in their numbers count as equal."""
-    known = {_without_numbers(one) for one in others}
-    return [one for one in problems if _without_numbers(one) not in known]
+    known = {_strip_numbers(one) for one in others}
+    return [one for one in problems if _strip_numbers(one) not in known]
 
 
-def _without_numbers(problem: str) -> str:
+def _strip_numbers(problem: str) -> str:
     """Return a problem's message with its numbers removed, except for numbers that are part of a name."""
     return _NUMBER_PATTERN.sub("", problem)
 
 
 def _make_event(event: str, text: str, status: ActorStatus) -> Event:
-    database = database_of(status.actor) if status.role in ("primary", "replica") else ""
+    database = database_of_actor(status.actor) if status.role in ("primary", "replica") else ""
     return Event(event, text, status.role, status.region, database, status.epoch, status.bookmark)
 
 
 # Output
 
 
-def start(folder: Path, actor: str) -> None:
+def start_logging(folder: Path, actor: str) -> None:
     """Start writing this process's log to a file in `folder`, which all processes of the node share.
 
     Warnings and audit records also go to standard error, which Ray keeps as the actor's log. Later calls do nothing.
@@ -160,14 +160,14 @@ class _JsonFormatter(logging.Formatter):
 
     def __init__(self, actor: str) -> None:
         super().__init__()
-        self._actor = actor
+        self._actor_name = actor
 
     def format(self, record: logging.LogRecord) -> str:
         message = record.getMessage()
         head = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname.lower(),
-            "actor": self._actor,
+            "actor": self._actor_name,
         }
         try:
             more = msgspec.json.decode(message, type=dict[str, object])

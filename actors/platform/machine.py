@@ -1,10 +1,12 @@
 """A process's access to its machine: clocks, threads, file locks and randomness.
 
-Actors and clients get these only from `here`, so the same code runs in the simulator (`tests/simulation/system`). The
-simulator installs its own machine, whose time jumps, whose threads take turns, and whose randomness comes from a seed.
-Code that runs before a system exists, or that uses Ray, may use the real ones directly.
+Actors and clients get these only from `current_machine`, so the same code runs in the simulator
+(`tests/simulation/system`). The simulator installs its own machine, whose time jumps, whose threads take turns, and
+whose randomness comes from a seed. Code that runs before a system exists, or that uses Ray, may use the real ones
+directly.
 
-Every call that differs between Linux and macOS also goes through `here`, which passes it to `actors/platform/kernel`.
+Every call that differs between Linux and macOS also goes through `current_machine`, which passes it to
+`actors/platform/kernel`.
 """
 
 from __future__ import annotations
@@ -26,8 +28,8 @@ from typing import Any, Final
 
 from raylite.actors.platform import kernel
 
-_kernel: Final = kernel.load()
-_kernel.prepare_process()
+_kernel: Final = kernel.load_os_implementation()
+_kernel.adjust_process_defaults()
 _BOOT_CLOCK: Final = _kernel.BOOT_CLOCK
 _MAX_SOCKET_PATH_BYTES: Final = 103
 """The longest path of a Unix socket on macOS. Linux allows four more bytes."""
@@ -52,17 +54,17 @@ class Machine:
         """Block the calling thread."""
         time.sleep(seconds)  # a simulated machine advances its clock instead
 
-    def thread(self, work: Callable[[], object], name: str) -> threading.Thread:
+    def start_thread(self, work: Callable[[], object], name: str) -> threading.Thread:
         """Start and return a daemon thread."""
         thread = threading.Thread(target=work, name=name, daemon=True)
         thread.start()
         return thread
 
-    def event(self) -> threading.Event:
+    def new_event(self) -> threading.Event:
         """Return a new event that threads can wait for."""
         return threading.Event()
 
-    def signal(self) -> threading.Lock:
+    def new_wakeup_lock(self) -> threading.Lock:
         """Return a lock that is already acquired, which one thread releases to wake another.
 
         It is cheaper than an event.
@@ -71,11 +73,11 @@ class Machine:
         lock.acquire()
         return lock
 
-    def condition(self) -> threading.Condition:
+    def new_condition(self) -> threading.Condition:
         """Return a new condition variable."""
         return threading.Condition()
 
-    def queue(self) -> queue.SimpleQueue[Any]:
+    def new_queue(self) -> queue.SimpleQueue[Any]:
         """Return a new queue that passes items between threads."""
         return queue.SimpleQueue()
 
@@ -110,7 +112,7 @@ class Machine:
         """Wait until a pipe, socket or terminal can be read or written. Return False after `seconds`."""
         return _kernel.wait_until_ready(descriptor, seconds, writing=writing)
 
-    def has_lost_reader(self, descriptor: int) -> bool:
+    def is_other_end_closed(self, descriptor: int) -> bool:
         """Return whether the other end of a pipe or socket is closed, without writing to it."""
         poller = select.poll()
         poller.register(descriptor, select.POLLOUT)  # macOS reports a hang-up only with a requested event
@@ -118,26 +120,26 @@ class Machine:
 
     def memory_barrier(self) -> None:
         """Keep earlier loads of shared memory before later loads, and earlier stores before later stores."""
-        if not _kernel.KEEPS_MEMORY_ORDER:
+        if not _kernel.HAS_STRONG_MEMORY_ORDER:
             # Python has no fence. On AArch64, no access crosses a release that is followed by an acquire.
             lock = threading.Lock()
             lock.acquire()
             lock.release()
             lock.acquire()
 
-    def listen_locally(self, host: str, port: int) -> socket.socket | None:
+    def listen_on_unix_socket(self, host: str, port: int) -> socket.socket | None:
         """Return a Unix socket on which local clients can reach this TCP address, at half the cost of TCP.
 
         Return None if the operating system has no such sockets, or if the name is taken.
         """
-        return _kernel.listen_locally(_local_socket_name(host, port))
+        return _kernel.listen_on_unix_socket(_local_socket_name(host, port))
 
-    def connect_locally(self, host: str, port: int) -> socket.socket | None:
+    def connect_to_unix_socket(self, host: str, port: int) -> socket.socket | None:
         """Connect without TCP to the listener at this address, if it is a process of this machine and this user.
 
         Return None if the caller must connect over TCP.
         """
-        return _kernel.connect_locally(_local_socket_name(host, port))
+        return _kernel.connect_to_unix_socket(_local_socket_name(host, port))
 
     def set_tcp_timeout(self, connected: socket.socket, seconds: int) -> None:
         """Make a TCP connection fail once the other machine has acknowledged nothing for about `seconds`."""
@@ -164,16 +166,16 @@ class Machine:
         _kernel.release_memory()
 
     def name_thread(self, name: str) -> None:
-        """Give the calling thread a name of at most seven characters, by which `thread_usage` finds it."""
+        """Give the calling thread a name of at most seven characters, by which `thread_cpu_usage` finds it."""
         _kernel.name_thread(name)
 
-    def thread_usage(self, pid: int, name: str) -> tuple[int | None, float]:
+    def thread_cpu_usage(self, pid: int, name: str) -> tuple[int | None, float]:
         """Return an activity counter and the CPU seconds of the named thread of a process.
 
         The counter changes whenever the thread has run. The counter is None if the thread runs or waits for a CPU now.
         The result is (None, 0) if the operating system does not say.
         """
-        return _kernel.thread_usage(pid, name)
+        return _kernel.thread_cpu_usage(pid, name)
 
     def resident_bytes(self, pid: int) -> int:
         """Return the bytes of physical memory that a process of this user occupies, or 0 if it has exited."""
@@ -188,7 +190,7 @@ class Machine:
         """Return a random number from 0 to 1."""
         return random.random()
 
-    def token(self, size: int) -> bytes:
+    def secure_random_bytes(self, size: int) -> bytes:
         """Return random bytes that are unguessable and unique."""
         return secrets.token_bytes(size)
 
@@ -198,28 +200,28 @@ def _local_socket_name(host: str, port: int) -> str:
     return f"raylite {host} {port}"
 
 
-here = Machine()
+current_machine = Machine()
 """The `Machine` through which this process uses clocks, threads, locks and randomness. The simulator replaces it."""
 
 
 def boottime() -> float:
     """Return seconds on the monotonic clock that leases use. It keeps counting while the machine is suspended."""
-    return here.boottime()
+    return current_machine.boottime()
 
 
 def wall_us() -> int:
     """Return the wall clock in microseconds since 1970. It can be wrong, and can jump."""
-    return here.wall_us()
+    return current_machine.wall_us()
 
 
 def wall_seconds() -> float:
     """Return the wall clock in seconds since 1970."""
-    return here.wall_us() / 1e6
+    return current_machine.wall_us() / 1e6
 
 
 def token_hex(size: int) -> str:
     """Return `size` unguessable, unique bytes as hexadecimal digits."""
-    return here.token(size).hex()
+    return current_machine.secure_random_bytes(size).hex()
 
 
 def socket_temp_directory(path_bytes: int) -> str:
@@ -231,7 +233,7 @@ def socket_temp_directory(path_bytes: int) -> str:
     return default if len(os.fsencode(default)) + 1 + path_bytes <= _MAX_SOCKET_PATH_BYTES else "/tmp"
 
 
-def describe_cause(error: BaseException, known_path: str = "") -> str:
+def describe_exception(error: BaseException, known_path: str = "") -> str:
     """Describe an exception without Python's `[Errno N]` prefix.
 
     The file name is omitted if it equals `known_path`, which the surrounding message already shows.

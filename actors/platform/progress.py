@@ -11,15 +11,15 @@ from typing import Final, NamedTuple
 
 from raylite.actors.platform import machine
 
-STALL_SECONDS: Final = 1.5
+LOOP_STALL_SECONDS: Final = 1.5
 """How long an event loop must go without running to count as hung."""
-_TICK_SECONDS: Final = 0.5
-_SAMPLE_COUNT: Final = 15
-_THREAD_NAME: Final = "loop"
+_LOOP_WAKEUP_SECONDS: Final = 0.5
+_STALL_CHECK_SAMPLE_COUNT: Final = 15
+_LOOP_THREAD_NAME: Final = "loop"
 
 
-class Progress(NamedTuple):
-    """Whether an event loop has not run for `STALL_SECONDS`, and the total CPU time that its thread has used."""
+class EventLoopHealth(NamedTuple):
+    """Whether an event loop has not run for `LOOP_STALL_SECONDS`, and the total CPU time that its thread has used."""
 
     is_stalled: bool
     cpu_seconds: float = 0.0
@@ -31,21 +31,21 @@ def make_loop_observable() -> None:
     This names the loop's thread and wakes it periodically, for as long as the loop lives.
     """
     loop = asyncio.get_running_loop()
-    machine.here.name_thread(_THREAD_NAME)
+    machine.current_machine.name_thread(_LOOP_THREAD_NAME)
 
     def tick() -> None:
-        loop.call_later(_TICK_SECONDS, tick)
+        loop.call_later(_LOOP_WAKEUP_SECONDS, tick)
 
     tick()
 
 
-async def observe_event_loop(pid: int) -> Progress:
-    """Return whether a process's event loop is stalled, after watching it for up to `STALL_SECONDS`."""
-    first, cpu_seconds = machine.here.thread_usage(pid, _THREAD_NAME)
+async def observe_event_loop(pid: int) -> EventLoopHealth:
+    """Return whether a process's event loop is stalled, after watching it for up to `LOOP_STALL_SECONDS`."""
+    first, cpu_seconds = machine.current_machine.thread_cpu_usage(pid, _LOOP_THREAD_NAME)
     if first is None:
-        return Progress(False, cpu_seconds)
-    for _ in range(_SAMPLE_COUNT):  # counted, so that a pause of the whole machine is no evidence
-        await asyncio.sleep(STALL_SECONDS / _SAMPLE_COUNT)
-        if machine.here.thread_usage(pid, _THREAD_NAME)[0] != first:
-            return Progress(False, cpu_seconds)
-    return Progress(True, cpu_seconds)
+        return EventLoopHealth(False, cpu_seconds)
+    for _ in range(_STALL_CHECK_SAMPLE_COUNT):  # counted, so that a pause of the whole machine is no evidence
+        await asyncio.sleep(LOOP_STALL_SECONDS / _STALL_CHECK_SAMPLE_COUNT)
+        if machine.current_machine.thread_cpu_usage(pid, _LOOP_THREAD_NAME)[0] != first:
+            return EventLoopHealth(False, cpu_seconds)
+    return EventLoopHealth(True, cpu_seconds)

@@ -7,7 +7,7 @@ import asyncio
 from raylite.policies.errors import Interrupted
 
 
-class Stop:
+class CancellationToken:
     """A cancellation token for work on other threads, which also expires after `seconds`.
 
     Create it on an event loop.
@@ -15,24 +15,24 @@ class Stop:
 
     def __init__(self, seconds: float) -> None:
         self._loop = asyncio.get_running_loop()
-        self._began, self._seconds = self._loop.time(), seconds
+        self._started_at, self._timeout_seconds = self._loop.time(), seconds
         self._is_cancelled = False
 
     def cancel(self) -> None:
-        """Cancel the work, so that every later `check` raises `Interrupted`."""
+        """Cancel the work, so that every later `raise_if_cancelled_or_expired` raises `Interrupted`."""
         self._is_cancelled = True
 
     @property
     def seconds_left(self) -> float:
         """The seconds until the deadline. Floating-point rounding never makes this exceed the original timeout."""
-        return self._seconds - (self._loop.time() - self._began)
+        return self._timeout_seconds - (self._loop.time() - self._started_at)
 
     @property
-    def is_due(self) -> bool:
+    def is_cancelled_or_expired(self) -> bool:
         """Whether the work was cancelled or has timed out."""
         return self._is_cancelled or self.seconds_left < 0
 
-    def check(self) -> None:
+    def raise_if_cancelled_or_expired(self) -> None:
         """Raise `Interrupted` if the work was cancelled or has timed out. Any thread may call this method."""
         if self._is_cancelled:
             raise Interrupted("the import or export")

@@ -21,14 +21,21 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
-async def run(work: Callable[[*Ts], T], *args: *Ts, discard: Callable[[T], object] | None = None) -> T:
-    """Run `work(*args)` in the loop's default executor and return its result. See `join` for cancellation."""
+async def run_in_thread(
+    work: Callable[[*Ts], T], *args: *Ts, discard: Callable[[T], object] | None = None
+) -> T:
+    """Run `work(*args)` in the loop's default executor and return its result.
+
+    See `await_thread_result` for cancellation.
+    """
     context = contextvars.copy_context()
     future = asyncio.get_running_loop().run_in_executor(None, lambda: context.run(work, *args))
-    return await join(future, discard=discard)
+    return await await_thread_result(future, discard=discard)
 
 
-async def join(future: asyncio.Future[T], *, discard: Callable[[T], object] | None = None) -> T:
+async def await_thread_result(
+    future: asyncio.Future[T], *, discard: Callable[[T], object] | None = None
+) -> T:
     """Return the result of work in another thread. If cancelled, wait for the work to end before raising.
 
     Args:

@@ -1,6 +1,7 @@
 """OpenTelemetry spans for queries. They need Ray's tracing, which gives every process a tracer provider.
 
-This module imports OpenTelemetry only when it records a span. A caller first looks for `SDK_MODULE` in `sys.modules`.
+This module imports OpenTelemetry only when it records a span. A caller first looks for `OPENTELEMETRY_SDK_MODULE` in
+`sys.modules`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from raylite.policies.query import Query
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
 
-SDK_MODULE: Final = "opentelemetry.sdk.trace"
+OPENTELEMETRY_SDK_MODULE: Final = "opentelemetry.sdk.trace"
 _TRACEPARENT_HEADER: Final = "traceparent"
 _MAX_SQL_CHARACTERS: Final = 200
 

@@ -9,12 +9,12 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.platform.machine import describe_cause
+from raylite.actors.platform.machine import describe_exception
 from raylite.policies.errors import StorageFull, Unreachable
 
 NO_SPACE_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 """The error numbers for a full disk, an exceeded quota and the file size limit."""
-_BLOCK_BYTES: Final = 1 << 20
+_READ_BLOCK_BYTES: Final = 1 << 20
 _DIGEST_BYTES: Final = 16
 
 
@@ -24,7 +24,7 @@ def translate_file_errors(path: Path) -> Generator[None]:
     try:
         yield
     except OSError as error:
-        cause = describe_cause(error, str(path))
+        cause = describe_exception(error, str(path))
         if error.errno in NO_SPACE_ERRNOS:
             raise StorageFull(str(path), cause) from error
         raise Unreachable(str(path), f"temporary storage for an import or export failed: {cause}") from error
@@ -37,7 +37,7 @@ def compute_file_digest(path: Path, check: Callable[[], None]) -> str:
     """
     digest = blake2b(digest_size=_DIGEST_BYTES)
     with path.open("rb", buffering=0) as file:
-        while block := file.read(_BLOCK_BYTES):
+        while block := file.read(_READ_BLOCK_BYTES):
             digest.update(block)
             check()
     return digest.hexdigest()

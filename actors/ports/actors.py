@@ -1,4 +1,4 @@
-"""The methods of the actors that are called from outside their own package, for use with `rpc.remote`.
+"""The methods of the actors that are called from outside their own package, for use with `rpc.make_actor_proxy`.
 
 A caller that names one of these interfaces does not import the actor's code. The actor's class documents each method
 in full. `actors/local/system.py` has the type checker confirm that the classes implement the interfaces.
@@ -15,11 +15,11 @@ from raylite.policies.hosting import GuestBookmarks
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.routes import RouteChanges
-from raylite.policies.status import ActorStatus, DrainStatus, Overview, Restored, TimeSpan, Verified
+from raylite.policies.status import ActorStatus, DrainStatus, Restored, SystemOverview, TimeSpan, Verified
 from raylite.policies.tokens import Token
 
 
-class ServiceMethods(Protocol):
+class CommonActorMethods(Protocol):
     """The methods that can be called on every actor that accepts stream connections."""
 
     async def endpoint(self) -> Endpoint:
@@ -29,13 +29,13 @@ class ServiceMethods(Protocol):
         """Return the actor's status."""
 
 
-class PrimaryMethods(ServiceMethods, Protocol):
+class PrimaryMethods(CommonActorMethods, Protocol):
     """The administrative methods of a primary. A method that takes a database id rejects any other database."""
 
-    async def moment(self, database_id: str, time_us: int, /) -> str:
+    async def bookmark_at_time(self, database_id: str, time_us: int, /) -> str:
         """Return the bookmark for a point in time."""
 
-    async def span(self, database_id: str, /) -> TimeSpan:
+    async def time_travel_span(self, database_id: str, /) -> TimeSpan:
         """Return the oldest and the newest state of the database that time travel can read."""
 
     async def prepare(self, database_id: str, bookmark: str, /) -> None:
@@ -56,20 +56,20 @@ class PrimaryMethods(ServiceMethods, Protocol):
     async def replace_follower(self, follower: str, other: str = "", /) -> str:
         """Replace one of the database's followers. Return the new follower, or "" if `follower` is not a member."""
 
-    async def resolve_followers(self, others: Sequence[str], /) -> list[str]:
+    async def resolve_follower_conflicts(self, others: Sequence[str], /) -> list[str]:
         """Accept the loss of committed entries that this primary's log lacks. Return messages for the operator."""
 
-    async def resolve_cold_storage(self, take: bool, /) -> list[str]:
+    async def resolve_cold_storage_conflict(self, take: bool, /) -> list[str]:
         """Report a conflicting history in cold storage or, with `take`, supersede it with this primary's history.
 
         Return messages for the operator.
         """
 
 
-class HostMethods(ServiceMethods, Protocol):
+class HostMethods(CommonActorMethods, Protocol):
     """The methods of a host that the routing actor calls."""
 
-    async def bookmarks(self, source: str, version: int, /) -> GuestBookmarks:
+    async def changed_bookmarks(self, source: str, version: int, /) -> GuestBookmarks:
         """Return the hosted actors' bookmarks that changed since the caller's previous poll.
 
         `source` and `version` are copied from the response to that poll.
@@ -111,7 +111,7 @@ class RegistryMethods(Protocol):
     async def locate_all(self, actors: Sequence[str], /) -> list[str]:
         """Return the host of each primary or replica, or "" for one that is not hosted."""
 
-    async def overview(self) -> Overview:
+    async def overview(self) -> SystemOverview:
         """Return the actors that should run, and how many nodes may be lost."""
 
     async def create(
@@ -169,20 +169,22 @@ class RegistryMethods(Protocol):
     async def undrain(self, node: str, /) -> None:
         """Let raylite use a drained node again."""
 
-    async def take_nodes(self) -> list[str]:
+    async def expand_to_more_nodes(self) -> list[str]:
         """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers."""
 
-    async def crowded(self) -> dict[str, tuple[str, ...]]:
+    async def find_colocated_followers(self) -> dict[str, tuple[str, ...]]:
         """Return, by database name, the followers that should be replaced to spread the database over more nodes."""
 
 
-class Registrar(Protocol):
+class InternalRegistryMethods(Protocol):
     """The registry operations that primaries and followers use.
 
     Every method raises an `Error` if the registry does not respond in time.
     """
 
-    async def substitute(self, database_id: str, beside: Sequence[str], without: Sequence[str]) -> str:
+    async def choose_replacement_follower(
+        self, database_id: str, beside: Sequence[str], without: Sequence[str]
+    ) -> str:
         """Return a follower to replace a lost one, or "" if there is none.
 
         `beside` names the followers that stay. `without` names those that must not be chosen.

@@ -7,33 +7,33 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.stream.codec import Payload
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error
-from raylite.policies.placement.draining import NodeNames
+from raylite.policies.placement.draining import NodeIdentifiers
 from raylite.policies.placement.node_report import NodeReport
 from raylite.policies.query import Query, Rows
-from raylite.policies.read_counts import ReadCounts
+from raylite.policies.read_counts import InProcessReadCounts
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 
 
-class Backend(Protocol):
+class ClusterBackend(Protocol):
     """A client process's connection to a raylite system, whether the system runs on Ray or in this process.
 
     A connected client needs nothing else from its cluster.
     """
 
     @property
-    def peers(self) -> Peers:
+    def peers(self) -> PeerActorClient:
         """The object through which the client finds and calls the system's actors."""
 
     @property
     def is_connected(self) -> bool:
         """Whether the connection is intact. Never blocks."""
 
-    def flush(self) -> str:
+    def flush_to_cold_storage(self) -> str:
         """Upload acknowledged writes to cold storage if `close` will stop the system.
 
         Return a warning, or "". Blocks.
@@ -43,11 +43,11 @@ class Backend(Protocol):
         """Disconnect, and stop whatever this backend has started. Also safe after a failed start. Blocks."""
 
 
-class LocalBackend(Backend, Protocol):
+class LocalBackend(ClusterBackend, Protocol):
     """The backend of `raylite.local`, which runs a system in this process without Ray."""
 
     @property
-    def path(self) -> Path:
+    def data_directory(self) -> Path:
         """The system's data directory."""
 
     def start(self, overrides: Mapping[str, Any]) -> Settings:
@@ -55,30 +55,30 @@ class LocalBackend(Backend, Protocol):
 
 
 @dataclass(frozen=True)
-class StartOptions:
+class SystemStartOptions:
     """The validated arguments of `raylite.init`, for a system that has to be started.
 
     Attributes:
-        region_names: The regions to simulate on an embedded node.
-        always_simulate: Whether to simulate those regions on any other node too.
-        regions: The coordinates of the regions.
-        overrides: The settings that the caller has set.
+        simulated_region_names: The regions to simulate on an embedded node.
+        always_simulate_regions: Whether to simulate those regions on any other node too.
+        region_coordinates: The coordinates of the regions.
+        config_overrides: The settings that the caller has set.
     """
 
-    region_names: Sequence[str]
-    always_simulate: bool
-    regions: Regions
-    wan: bool
-    cold: str
+    simulated_region_names: Sequence[str]
+    always_simulate_regions: bool
+    region_coordinates: Regions
+    simulate_wan_latency: bool
+    cold_storage_location: str
     hibernate_seconds: float
     retention_seconds: float
-    overrides: Mapping[str, Any]
+    config_overrides: Mapping[str, Any]
 
 
-class RayBackend(Backend, Protocol):
+class RayBackend(ClusterBackend, Protocol):
     """The backend for a Ray cluster. A process has one, and reuses it after `close`. `path` is the data directory."""
 
-    def can_join(self, path: Path, *, use_current: bool) -> bool:
+    def can_join_cluster(self, path: Path, *, use_current: bool) -> bool:
         """Return whether `connect` would find a running Ray cluster, at `RAY_ADDRESS` or recorded in `path`.
 
         With `use_current`, the cluster that this process is already in counts too.
@@ -94,20 +94,20 @@ class RayBackend(Backend, Protocol):
     def running_settings(self) -> Settings | None:
         """Return the settings of the system that runs in the connected cluster, or None. Blocks."""
 
-    def start(self, path: Path, options: StartOptions) -> Settings:
+    def start_system(self, path: Path, options: SystemStartOptions) -> Settings:
         """Start a system. If several processes of one Ray cluster try, the first starts it and the others join it."""
 
     @property
     def has_embedded_node(self) -> bool:
         """Whether `connect` started a Ray node, which must be stopped before this process exits."""
 
-    def previous_address(self) -> str:
+    def previous_cluster_address(self) -> str:
         """Return the address of the cluster that was last connected, or "" if nothing listens there any more."""
 
-    def disown_connection(self) -> None:
+    def keep_ray_connected_on_close(self) -> None:
         """Make `close` leave Ray connected, because the program has replaced the connection with its own."""
 
-    async def send(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
+    async def send_as_ray_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
         """Send a request to a dedicated actor as a Ray call, instead of over a stream connection.
 
         Raises:
@@ -115,7 +115,7 @@ class RayBackend(Backend, Protocol):
             NoReply: The actor may have received the request.
         """
 
-    async def node_names(self) -> list[NodeNames]:
+    async def node_names(self) -> list[NodeIdentifiers]:
         """Return the names of all nodes that Ray remembers."""
 
     async def node_regions(self) -> list[str]:
@@ -124,12 +124,12 @@ class RayBackend(Backend, Protocol):
     async def node_report(self) -> NodeReport:
         """Return the nodes that raylite keeps in use, and why it needs each. This works without any raylite actor."""
 
-    async def followers(self) -> list[str]:
+    async def follower_names(self) -> list[str]:
         """Return the names of all followers, including replaced ones whose nodes are gone."""
 
 
 class QueryOutcome(Protocol):
-    """The outcome of running a query, for code that does not import the SQL engine. See `Execution`."""
+    """The outcome of running a query, for code that does not import the SQL engine. See `ExecutionResult`."""
 
     @property
     def results(self) -> list[Rows]:
@@ -144,14 +144,14 @@ class QueryOutcome(Protocol):
         """The error that ended the query."""
 
     @property
-    def cursor(self) -> str:
+    def cursor_id(self) -> str:
         """The id of the cursor from which the remaining rows can be fetched, or ""."""
 
 
 class InProcessReadCounter(Protocol):
     """Counts a client's in-process reads of one replica."""
 
-    def take(self) -> ReadCounts:
+    def take_counts(self) -> InProcessReadCounts:
         """Return the counts of in-process reads since the previous call."""
 
 

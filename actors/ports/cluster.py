@@ -8,11 +8,11 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
-from raylite.policies.placement.storage_nodes import HELD_NODES_SCOPE, SurveyScope
+from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, JournalScanScope
 from raylite.policies.quorum import Members
-from raylite.policies.system import FollowerSite, Node, PrimaryConfig
+from raylite.policies.system import FollowerLocation, Node, PrimaryConfig
 
 T = TypeVar("T")
 
@@ -22,41 +22,44 @@ class ActorProcessState(msgspec.Struct, frozen=True):
 
     Attributes:
         node: Where the actor runs or will run, or "".
-        starting: Whether the actor has yet to run, or awaits its restart.
+        is_starting: Whether the actor has yet to run, or awaits its restart.
         pid: The id of the actor's process, once it runs.
     """
 
     node: str = ""
-    starting: bool = False
+    is_starting: bool = False
     pid: int = 0
 
 
-class DiskSurvey(msgspec.Struct, frozen=True):
+class DiskScanResult(msgspec.Struct, frozen=True):
     """The result of scanning the nodes' disks for followers.
 
     Attributes:
-        sites: The current or last location of each follower.
+        follower_sites: The current or last location of each follower.
         problems: The disks that could not be used, with the reasons.
-        silent: The ids of the nodes that did not respond in time.
+        unresponsive_nodes: The ids of the nodes that did not respond in time.
     """
 
-    sites: tuple[FollowerSite, ...]
+    follower_sites: tuple[FollowerLocation, ...]
     problems: tuple[str, ...] = ()
-    silent: tuple[str, ...] = ()
+    unresponsive_nodes: tuple[str, ...] = ()
 
 
 class Cluster(Protocol):
     """Starts and stops actors by name. Every method has a deadline, and raises an `Error` if it fails."""
 
-    def actor(self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = ...) -> T:
-        """Return a typed proxy for an actor, or for a primary or replica that runs in `host`. See `rpc.remote`."""
+    def actor_proxy(self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = ...) -> T:
+        """Return a typed proxy for an actor, or for a primary or replica that runs in `host`.
+
+        See `rpc.make_actor_proxy`.
+        """
 
     async def start_host(
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
     ) -> None:
         """Start a host on `node` if that node is alive, and otherwise in its region. See `start_primary`."""
 
-    async def hosts(self) -> Sequence[str]:
+    async def host_names(self) -> Sequence[str]:
         """Return the names of all hosts, including those that await a restart."""
 
     async def start_primary(
@@ -76,49 +79,53 @@ class Cluster(Protocol):
     ) -> None:
         """Start a database's dedicated replica in a region, unless it is running. See `start_primary`."""
 
-    async def kill(self, actor: str) -> None:
+    async def kill_actor(self, actor: str) -> None:
         """Kill the named actor permanently, if it exists, and free its name."""
 
-    async def copies(self) -> Sequence[str]:
+    async def dedicated_actor_names(self) -> Sequence[str]:
         """Return the names of all dedicated primaries and replicas, including those that await a restart."""
 
-    async def whereabouts(self, actor: str) -> ActorProcessState:
+    async def actor_process_state(self, actor: str) -> ActorProcessState:
         """Return the named actor's state in Ray."""
 
-    async def publish(self, table: RoutingTable) -> None:
+    async def publish_routing_table(self, table: RoutingTable) -> None:
         """Send a routing table to the routing actor. Start that actor if it does not exist."""
 
-    async def published(self) -> int:
+    async def routing_table_version(self) -> int:
         """Return the version of the routing actor's table."""
 
-    async def replace_routing(self) -> None:
+    async def replace_routing_actor(self) -> None:
         """Kill the routing actor and start another, on another node if there is one."""
 
     async def nodes(self) -> list[Node]:
         """Return the live nodes."""
 
-    async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
+    async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:
         """Start those of these followers whose actors were killed permanently. Their nodes must be alive."""
 
-    async def survey(
-        self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
-    ) -> DiskSurvey:
+    async def scan_disks_and_start_followers(
+        self,
+        sites: Sequence[FollowerLocation],
+        *,
+        spare: bool,
+        scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+    ) -> DiskScanResult:
         """Scan the nodes' disks for followers, and start the followers that are not at their location in `sites`.
 
         Also start followers on further nodes that raylite needs. With `spare`, start new followers until five are
         present.
         """
 
-    async def note_registry_members(self, members: Members) -> None:
+    async def store_registry_members(self, members: Members) -> None:
         """Record which followers hold the catalogue's log, so that a starting registry contacts them first."""
 
-    async def draining(self) -> Mapping[str, bool]:
+    async def draining_nodes(self) -> Mapping[str, bool]:
         """Return the ids of the draining nodes, each with whether Ray itself drains it. Some may be dead."""
 
     async def request_drain(self, node: str, is_requested: bool) -> None:
         """Record or withdraw a request to drain a node. The record outlives the registry and the node."""
 
-    async def gateways(self) -> Sequence[str]:
+    async def gateway_names(self) -> Sequence[str]:
         """Return the names of all HTTP gateways."""
 
     async def move_gateway(self, name: str, node: str) -> None:
@@ -132,13 +139,13 @@ class ActorEnvironment(Protocol):
     """The interface through which a primary, replica, follower or host uses its cluster and its process."""
 
     @property
-    def peers(self) -> Peers:
+    def peers(self) -> PeerActorClient:
         """The object through which this actor finds and calls the others."""
 
-    def host(self) -> str:
+    def node_address(self) -> str:
         """Return the address at which other nodes reach this node."""
 
-    async def ensure_spare_worker(self, marker: Path, /) -> None:
+    async def ensure_spare_worker_process(self, marker: Path, /) -> None:
         """Keep a process ready on this node for the next actor. The node's actors share the file `marker`."""
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
@@ -147,11 +154,11 @@ class ActorEnvironment(Protocol):
     def start_log_file(self, folder: Path, actor: str) -> None:
         """Write the actor's log to a file in `folder`, if the actor has a process of its own."""
 
-    def leave(self) -> None:
+    def request_exit(self) -> None:
         """Request the termination of this actor, without a restart."""
 
     def exit(self) -> None:
-        """Terminate this actor now, as `leave` has requested. Must be called inside an actor method."""
+        """Terminate this actor now, as `request_exit` has requested. Must be called inside an actor method."""
 
     def crash(self, error: BaseException) -> None:
         """End the actor after a fault, and have it restarted.
@@ -164,16 +171,16 @@ class RoutingEnvironment(Protocol):
     """The interface through which the routing actor uses its cluster."""
 
     @property
-    def peers(self) -> Peers:
+    def peers(self) -> PeerActorClient:
         """The object through which this actor finds and calls the others."""
 
     async def replace_registry(self, node: str) -> None:
         """If the registry runs on this node, kill it and start another elsewhere. Raises `Unreachable`."""
 
-    async def store_policy(self, policy: bytes) -> None:
+    async def store_routing_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy for this actor's next process. Raises `Unreachable`."""
 
-    async def load_policy(self) -> bytes:
+    async def load_routing_policy(self) -> bytes:
         """Return the stored routing policy, or b"". Raises `Unreachable`."""
 
     def crash(self, error: BaseException) -> None:

@@ -5,23 +5,27 @@ from __future__ import annotations
 from typing import Final
 
 from raylite.actors.ports.actors import RegistryMethods
-from raylite.actors.ports.rpc import ActorCall, remote
+from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
-from raylite.policies.system import REGISTRY
+from raylite.policies.system import REGISTRY_ACTOR_NAME
 
-ENTRIES_PER_PAGE: Final = 500
+DATABASES_PER_LISTING_PAGE: Final = 500
 """Number of databases that one call fetches, so that a long list does not stall the registry."""
 
 
 async def list_databases(
-    call: ActorCall, pattern: str = "", *, awake: bool = False, seconds: float = limits.CALL_SECONDS
+    call: ActorCall,
+    pattern: str = "",
+    *,
+    awake: bool = False,
+    seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
 ) -> list[DatabaseEntry]:
-    """Return all databases whose names match a GLOB pattern. See `fetch_page`."""
-    return [*(await fetch_page(call, pattern, awake=awake, seconds=seconds)).entries]
+    """Return all databases whose names match a GLOB pattern. See `fetch_database_page`."""
+    return [*(await fetch_database_page(call, pattern, awake=awake, seconds=seconds)).entries]
 
 
-async def fetch_page(
+async def fetch_database_page(
     call: ActorCall,
     pattern: str = "",
     *,
@@ -29,19 +33,23 @@ async def fetch_page(
     limit: int | None = None,
     offset: int = 0,
     awake: bool = False,
-    seconds: float = limits.CALL_SECONDS,
+    seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
 ) -> DatabasePage:
     """Return up to `limit` matching databases, sorted by name, in as many calls of `Registry.page` as needed.
 
     Each call may take `seconds`. The result is not a snapshot: a database that is created or deleted meanwhile
     may or may not be in it.
     """
-    registry = remote(RegistryMethods, call, REGISTRY, seconds)
+    registry = make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME, seconds)
     entries: list[DatabaseEntry] = []
     while True:
-        count = ENTRIES_PER_PAGE if limit is None else min(ENTRIES_PER_PAGE, limit - len(entries))
+        count = (
+            DATABASES_PER_LISTING_PAGE
+            if limit is None
+            else min(DATABASES_PER_LISTING_PAGE, limit - len(entries))
+        )
         page = await registry.page(pattern, after, count, offset, awake)
         entries += page.entries
         if len(page.entries) < count or len(entries) == limit:
-            return DatabasePage(tuple(entries), page.total)
+            return DatabasePage(tuple(entries), page.total_matches)
         after, offset = entries[-1].name, 0

@@ -9,14 +9,25 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.actors import Registrar, RegistryMethods, RoutingMethods, ServiceMethods
-from raylite.actors.ports.rpc import ActorCall, describe_actor, is_not_running, remote, through_host
+from raylite.actors.ports.actors import (
+    CommonActorMethods,
+    InternalRegistryMethods,
+    RegistryMethods,
+    RoutingMethods,
+)
+from raylite.actors.ports.rpc import (
+    ActorCall,
+    describe_actor,
+    is_actor_not_running_error,
+    make_actor_proxy,
+    route_calls_through_host,
+)
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import is_primary_or_replica
 from raylite.policies.lru import SqlCache
-from raylite.policies.system import REGISTRY, ROUTING
+from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 T = TypeVar("T")
 
@@ -26,7 +37,7 @@ _LOOKUP_BATCH_SECONDS: Final = 0.1
 """Pause between two requests that ask the registry for actors' hosts. Lookups made meanwhile share a request."""
 
 
-class Peers:
+class PeerActorClient:
     """Finds and calls a system's actors by name. A hosted primary or replica is called through its host.
 
     Args:
@@ -37,22 +48,29 @@ class Peers:
     def __init__(
         self, call_process: ActorCall, is_lookup_slow: Callable[[str], bool] = lambda _: False
     ) -> None:
-        self.call_process, self._is_lookup_slow = call_process, is_lookup_slow
-        self._hosts: SqlCache[str] = SqlCache(_MAX_CACHED_HOSTS)
-        self._pending: dict[str, None] = {}
-        self._lookup_batch: asyncio.Task[None] | None = None
-        self._sending = asyncio.Lock()
+        self.call_actor_process, self._is_lookup_slow = call_process, is_lookup_slow
+        self._host_by_actor: SqlCache[str] = SqlCache(_MAX_CACHED_HOSTS)
+        self._actors_to_look_up: dict[str, None] = {}
+        self._lookup_batch_task: asyncio.Task[None] | None = None
+        self._lookup_lock = asyncio.Lock()
         self._last_lookup_at = -_LOOKUP_BATCH_SECONDS
 
     async def call(
-        self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
+        self,
+        actor: str,
+        method: str,
+        /,
+        *arguments: object,
+        seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> Any:
         """Call a method of any actor, hosted or not. Ask the registry only if a primary or replica has moved."""
         cached = self.host_of(actor)
         try:
-            return await through_host(self.call_process, cached)(actor, method, *arguments, seconds=seconds)
+            return await route_calls_through_host(self.call_actor_process, cached)(
+                actor, method, *arguments, seconds=seconds
+            )
         except Unreachable as error:
-            if not (is_primary_or_replica(actor) and is_not_running(error)):
+            if not (is_primary_or_replica(actor) and is_actor_not_running_error(error)):
                 raise
             try:
                 host = await self.registry(min(seconds, limits.LIVENESS_CHECK_SECONDS)).locate(actor)
@@ -61,19 +79,21 @@ class Peers:
             if host == cached:
                 raise
         self.remember_host(actor, host)
-        return await through_host(self.call_process, host)(actor, method, *arguments, seconds=seconds)
+        return await route_calls_through_host(self.call_actor_process, host)(
+            actor, method, *arguments, seconds=seconds
+        )
 
     # The hosts of guests
 
     def remember_host(self, actor: str, host: str) -> None:
         """Record where a primary or replica runs. The host of a dedicated actor is ""."""
-        self._hosts.put(actor, host)
+        self._host_by_actor.put(actor, host)
 
     def host_of(self, actor: str) -> str:
         """Return the last known host of a primary or replica, or ""."""
-        return self._hosts.get(actor, "")
+        return self._host_by_actor.get(actor, "")
 
-    async def process_of(self, actor: str, *, refresh: bool) -> str:
+    async def locate_actor_process(self, actor: str, *, refresh: bool) -> str:
         """Return the host of a primary or replica, or its own name if it is dedicated. Never raises.
 
         Without `refresh`, or if the registry does not respond, the result is the last known location. Use this method
@@ -82,17 +102,21 @@ class Peers:
         Lookups share calls to the registry. Hundreds of replicas lose their primaries together when a host dies, and
         a call for each would starve the registry.
         """
-        if refresh or actor not in self._hosts:
-            self._pending[actor] = None
-            if self._lookup_batch is None:
-                self._lookup_batch = asyncio.create_task(self._look_up_pending())
-            await asyncio.shield(self._lookup_batch)
+        if refresh or actor not in self._host_by_actor:
+            self._actors_to_look_up[actor] = None
+            if self._lookup_batch_task is None:
+                self._lookup_batch_task = asyncio.create_task(self._look_up_pending_hosts())
+            await asyncio.shield(self._lookup_batch_task)
         return self.host_of(actor) or actor
 
-    async def _look_up_pending(self) -> None:
-        async with self._sending:
+    async def _look_up_pending_hosts(self) -> None:
+        async with self._lookup_lock:
             await asyncio.sleep(self._last_lookup_at + _LOOKUP_BATCH_SECONDS - boottime())
-            actors, self._pending, self._lookup_batch = tuple(self._pending), {}, None
+            actors, self._actors_to_look_up, self._lookup_batch_task = (
+                tuple(self._actors_to_look_up),
+                {},
+                None,
+            )
             with contextlib.suppress(Error):  # the last known locations stay
                 hosts = await self.registry(limits.LIVENESS_CHECK_SECONDS).locate_all(actors)
                 for actor, host in zip(actors, hosts, strict=True):
@@ -107,64 +131,72 @@ class Peers:
         A call that is sent before Ray has noticed the death of an actor's process fails only a second or two later,
         when the next process may be listening already. This method therefore sends further calls meanwhile.
         """
-        return await first_successful_attempt(partial(self._look_up_endpoint, actor), actor)
+        return await first_successful_lookup(partial(self._look_up_endpoint, actor), actor)
 
     async def _look_up_endpoint(self, actor: str) -> Endpoint:
         if self._is_lookup_slow(actor):  # the routing actor has called every primary, replica and host
-            return await remote(RoutingMethods, self.call, ROUTING, limits.CONNECT_SECONDS).endpoint_of(actor)
+            return await make_actor_proxy(
+                RoutingMethods, self.call, ROUTING_ACTOR_NAME, limits.CONNECT_TIMEOUT_SECONDS
+            ).endpoint_of(actor)
         return await self.request_endpoint(actor)
 
     async def request_endpoint(self, actor: str) -> Endpoint:
         """Ask an actor once where it listens. Raises `Unreachable`."""
-        return await remote(ServiceMethods, self.call, actor, limits.CONNECT_SECONDS).endpoint()
+        return await make_actor_proxy(
+            CommonActorMethods, self.call, actor, limits.CONNECT_TIMEOUT_SECONDS
+        ).endpoint()
 
     # The registry
 
-    def registry(self, seconds: float = limits.CALL_SECONDS) -> RegistryMethods:
+    def registry(self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS) -> RegistryMethods:
         """Return a proxy for the registry whose calls time out after `seconds`."""
-        return remote(RegistryMethods, self.call, REGISTRY, seconds)
+        return make_actor_proxy(RegistryMethods, self.call, REGISTRY_ACTOR_NAME, seconds)
 
-    def registrar(self, seconds: float = limits.CALL_SECONDS) -> Registrar:
+    def internal_registry_proxy(
+        self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
+    ) -> InternalRegistryMethods:
         """Return a proxy for the registry's methods that primaries and followers use."""
-        return remote(Registrar, self.call, REGISTRY, seconds)
+        return make_actor_proxy(InternalRegistryMethods, self.call, REGISTRY_ACTOR_NAME, seconds)
 
-    async def report_missing(self, database: str) -> None:
+    async def report_primary_missing(self, database: str) -> None:
         """Tell the registry that the database's primary is unreachable. Never raises."""
         with contextlib.suppress(Error):
-            await self.call(REGISTRY, "report_missing", database)
+            await self.call(REGISTRY_ACTOR_NAME, "report_primary_missing", database)
 
-    async def report_silent(self, database_ids: Sequence[str]) -> Sequence[str]:
+    async def report_unresponsive_primaries(self, database_ids: Sequence[str]) -> Sequence[str]:
         """Report unresponsive primaries to the registry. Return the ids that belong to no database. Never raises."""
         try:
-            unknown: Sequence[str] = await self.call(REGISTRY, "report_silent", tuple(database_ids))
+            unknown: Sequence[str] = await self.call(
+                REGISTRY_ACTOR_NAME, "report_unresponsive_primaries", tuple(database_ids)
+            )
         except Error:
             return ()
         return unknown
 
-    async def report_lost(self, replica: str) -> None:
+    async def report_unresponsive_replica(self, replica: str) -> None:
         """Report an unresponsive replica to the registry. Never raises."""
         with contextlib.suppress(Error):
-            await self.call(REGISTRY, "report_lost", replica)
+            await self.call(REGISTRY_ACTOR_NAME, "report_unresponsive_replica", replica)
 
 
-async def first_successful_attempt(attempt: Callable[[], Coroutine[object, object, T]], actor: str) -> T:
-    """Start another attempt every `LOOKUP_RETRY_SECONDS`, and return the result of the first one that succeeds.
+async def first_successful_lookup(attempt: Callable[[], Coroutine[object, object, T]], actor: str) -> T:
+    """Start another attempt every `ACTOR_LOOKUP_RETRY_SECONDS`, and return the result of the first one that succeeds.
 
     If all attempts that were started have failed, raise the last one's error. Raise `Unreachable` at the deadline.
     """
     running: set[asyncio.Task[T]] = set()
     try:
-        async with asyncio.timeout(limits.CONNECT_SECONDS):
+        async with asyncio.timeout(limits.CONNECT_TIMEOUT_SECONDS):
             while True:
                 running.add(asyncio.create_task(attempt()))
                 done, running = await asyncio.wait(
-                    running, timeout=limits.LOOKUP_RETRY_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                    running, timeout=limits.ACTOR_LOOKUP_RETRY_SECONDS, return_when=asyncio.FIRST_COMPLETED
                 )
                 succeeded = [one for one in done if one.exception() is None]
                 if succeeded or (done and not running):
                     return (succeeded or list(done))[0].result()
     except TimeoutError as error:
-        reason = f"the actor did not report its network address within {limits.CONNECT_SECONDS:g} s"
+        reason = f"the actor did not report its network address within {limits.CONNECT_TIMEOUT_SECONDS:g} s"
         raise Unreachable(describe_actor(actor), reason) from error
     finally:
         for one in running:

@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown, Unreachable
 from raylite.policies.hosting import GuestMissing
-from raylite.policies.system import REGISTRY, ROUTING
+from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 T = TypeVar("T")
 
@@ -30,7 +30,9 @@ class ActorCall(Protocol):
         """Return the method's result within `seconds`."""
 
 
-def remote(kind: Callable[..., T], call: ActorCall, actor: str, seconds: float = limits.CALL_SECONDS) -> T:
+def make_actor_proxy(
+    kind: Callable[..., T], call: ActorCall, actor: str, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
+) -> T:
     """Return a proxy for an actor of the class or interface `kind`, so that a type checker sees each call.
 
     Only coroutine methods can be called, and only with positional arguments.
@@ -40,17 +42,17 @@ def remote(kind: Callable[..., T], call: ActorCall, actor: str, seconds: float =
 
 class _ActorProxy:
     def __init__(self, call: ActorCall, actor: str, seconds: float) -> None:
-        self._call, self._actor, self._seconds = call, actor, seconds
+        self._call, self._actor, self._timeout_seconds = call, actor, seconds
 
     def __getattr__(self, method: str) -> Callable[..., Awaitable[Any]]:
-        return partial(self._call, self._actor, method, seconds=self._seconds)
+        return partial(self._call, self._actor, method, seconds=self._timeout_seconds)
 
 
-def through_host(call: ActorCall, host: str) -> ActorCall:
+def route_calls_through_host(call: ActorCall, host: str) -> ActorCall:
     """Return a function that calls the guests of one host. Without a host, return `call`."""
 
     async def call_guest(
-        actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
+        actor: str, method: str, /, *arguments: object, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
     ) -> Any:
         try:
             result = await call(host, "call_guest", actor, method, *arguments, seconds=seconds)
@@ -65,7 +67,7 @@ def through_host(call: ActorCall, host: str) -> ActorCall:
     return call_guest if host else call
 
 
-def is_not_running(error: Unreachable) -> bool:
+def is_actor_not_running_error(error: Unreachable) -> bool:
     """Return whether a call failed because no actor has the name."""
     return error.reason == NOT_RUNNING_REASON
 
@@ -83,4 +85,4 @@ def outcome_unknown_if_unreachable(name: str) -> Generator[None]:
 
 def describe_actor(actor: str) -> str:
     """Return how an error message names an actor. Names such as `primary:shop` are unchanged."""
-    return {REGISTRY: "the registry", ROUTING: "the routing actor"}.get(actor, actor)
+    return {REGISTRY_ACTOR_NAME: "the registry", ROUTING_ACTOR_NAME: "the routing actor"}.get(actor, actor)

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.cold import pools
-from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker, describe_problem
+from raylite.actors.cold.access import ArchiveWorker, RevocableArchiveAccess, describe_error_for_status
 from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.names import SnapshotName, is_manifest
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.retention import RetentionPass
-from raylite.actors.cold.schedule import overdue_start_delay
-from raylite.actors.cold.snapshot import FilePages, SnapshotUpload
+from raylite.actors.cold.schedule import start_delay_for_overdue_work
+from raylite.actors.cold.snapshot import FilePageSource, SnapshotUpload
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_seconds
@@ -28,9 +28,9 @@ from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull
 
-_LAST_RETENTION_FILE: Final = "swept"
+_LAST_RETENTION_TIME_FILE: Final = "swept"
 """The file in the primary's directory that holds the Unix time of the last retention pass."""
-_MISSED_RETENTION_PASSES: Final = 24
+_MISSED_RETENTION_PASSES_UNTIL_OVERDUE: Final = 24
 """The number of missed retention passes after which a starting primary runs a pass without the usual delay.
 
 Fewer missed passes can wait, because history expires a day at a time.
@@ -47,19 +47,19 @@ class ArchiveMaintenance:
     """
 
     def __init__(
-        self, access: ArchiveAccess, uploader: Uploader, directory: Path, retention_seconds: float
+        self, access: RevocableArchiveAccess, uploader: Uploader, directory: Path, retention_seconds: float
     ) -> None:
         self.problem = ""
         self._archive_access, self._uploader, self._directory = access, uploader, directory
         self._retention_seconds = retention_seconds
-        self._worker = ArchiveWorker(access, pools.create_maintenance_lane())
-        self._changed = asyncio.Event()
-        self._next_retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
-            0.5 + 0.5 * machine.here.random()
+        self._worker = ArchiveWorker(access, pools.create_maintenance_executor())
+        self._schedule_changed_event = asyncio.Event()
+        self._next_retention_pass_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
+            0.5 + 0.5 * machine.current_machine.random()
         )
         self._next_check_at, self._last_check_at = math.inf, -math.inf
-        self._last_retention_at = _read_retention_time(directory / _LAST_RETENTION_FILE)
-        self._is_retention_saved = True
+        self._last_retention_pass_at = _read_retention_time(directory / _LAST_RETENTION_TIME_FILE)
+        self._is_retention_time_saved = True
         self._corrupt_objects: tuple[str, ...] = ()
         self._missing_history_problem = ""
         self._restore_error: Error | None = None
@@ -67,7 +67,7 @@ class ArchiveMaintenance:
         self._verified_snapshot: SnapshotName | None = None
         self._schedule_overdue_retention()
 
-    def inspected(self, held: ArchiveState | None) -> None:
+    def on_archive_inspected(self, held: ArchiveState | None) -> None:
         """Schedule maintenance from the state that the uploader found in the archive.
 
         Reusing the uploader's inspection saves a separate check each time the primary starts.
@@ -75,15 +75,19 @@ class ArchiveMaintenance:
         if held is not None and (held.problems or held.needs_snapshot()):
             self._schedule_check(max(boottime(), self._last_check_at + limits.COLD_SNAPSHOT_CHECK_SECONDS))
         if (
-            self._last_retention_at is None
+            self._last_retention_pass_at is None
         ):  # a new directory: assume no retention pass since the newest snapshot
-            first_us = held.chain.ranges[0].segment.last_us if held and held.chain.ranges else None
-            self._last_retention_at = (
+            first_us = (
+                held.segment_chain.ranges[0].segment.last_timestamp_us
+                if held and held.segment_chain.ranges
+                else None
+            )
+            self._last_retention_pass_at = (
                 wall_seconds() if first_us is None else min(wall_seconds(), first_us / 1e6)
             )
-            self._is_retention_saved = False
+            self._is_retention_time_saved = False
             self._schedule_overdue_retention()
-            self._changed.set()
+            self._schedule_changed_event.set()
 
     def on_segment_added(self) -> None:
         """Schedule a check of the archive, because it has grown since it was last inspected."""
@@ -100,22 +104,22 @@ class ArchiveMaintenance:
             await self._wait_until_work_is_due()
             self._next_check_at, self._last_check_at = math.inf, boottime()
             runs_retention, lost_before, self._missing_history_problem = (
-                boottime() >= self._next_retention_at,
+                boottime() >= self._next_retention_pass_at,
                 self._missing_history_problem,
                 "",
             )
             try:
-                is_own = await self._check_and_maintain(runs_retention=runs_retention)
+                is_own = await self._inspect_and_maintain_archive(runs_retention=runs_retention)
             except Error as error:
-                self.problem = describe_problem(error)
-                await asyncio.sleep(backoff.delay(failures, machine.here.random()))
+                self.problem = describe_error_for_status(error)
+                await asyncio.sleep(backoff.delay_seconds(failures, machine.current_machine.random()))
                 failures += 1
                 self._schedule_check(boottime())
                 continue
             failures = 0
             if runs_retention:
-                self._next_retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
-                    0.9 + 0.2 * machine.here.random()
+                self._next_retention_pass_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
+                    0.9 + 0.2 * machine.current_machine.random()
                 )
                 on_retention()
             if self._missing_history_problem or not is_own:
@@ -123,46 +127,48 @@ class ArchiveMaintenance:
             if (
                 self._missing_history_problem and self._missing_history_problem == lost_before
             ):  # at first the uploader may be about to repair it
-                self._uploader.gap.set()
+                self._uploader.log_gap_event.set()
 
     def _schedule_check(self, at: float) -> None:
         if at < self._next_check_at:
             self._next_check_at = at
-            self._changed.set()
+            self._schedule_changed_event.set()
 
     def _schedule_overdue_retention(self) -> None:
-        period = _MISSED_RETENTION_PASSES * limits.COLD_RETENTION_CHECK_SECONDS
+        period = _MISSED_RETENTION_PASSES_UNTIL_OVERDUE * limits.COLD_RETENTION_CHECK_SECONDS
         overdue = (
             -1.0
-            if self._last_retention_at is None
-            else abs(wall_seconds() - self._last_retention_at) - period
+            if self._last_retention_pass_at is None
+            else abs(wall_seconds() - self._last_retention_pass_at) - period
         )
         if overdue >= 0:
-            self._next_retention_at = min(
-                self._next_retention_at, boottime() + overdue_start_delay(overdue, period)
+            self._next_retention_pass_at = min(
+                self._next_retention_pass_at, boottime() + start_delay_for_overdue_work(overdue, period)
             )
 
     async def _wait_until_work_is_due(self) -> None:
         while True:
-            self._changed.clear()
-            if not self._is_retention_saved:
-                self._is_retention_saved = True
-                await threads.run(
-                    _write_retention_time, self._directory / _LAST_RETENTION_FILE, self._last_retention_at
+            self._schedule_changed_event.clear()
+            if not self._is_retention_time_saved:
+                self._is_retention_time_saved = True
+                await threads.run_in_thread(
+                    _write_retention_time,
+                    self._directory / _LAST_RETENTION_TIME_FILE,
+                    self._last_retention_pass_at,
                 )
-            seconds = min(self._next_check_at, self._next_retention_at) - boottime()
+            seconds = min(self._next_check_at, self._next_retention_pass_at) - boottime()
             if seconds <= 0:
                 return
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(seconds, 1e-6)):
-                    await self._changed.wait()
+                    await self._schedule_changed_event.wait()
 
-    async def _check_and_maintain(self, *, runs_retention: bool) -> bool:
+    async def _inspect_and_maintain_archive(self, *, runs_retention: bool) -> bool:
         """Inspect the archive, then take a snapshot and delete expired history if those are due.
 
         Return False, and change nothing, if the archive's newest entry is not in this primary's log.
         """
-        archive = self._archive_access.archive(
+        archive = self._archive_access.open_archive(
             marker_age_seconds=0.0
         )  # never delete from another system's store
         held = await self._worker.run_in_thread(archive.inspect)
@@ -173,14 +179,16 @@ class ArchiveMaintenance:
         if runs_retention:
             retention = RetentionPass(archive, wall_seconds, self._retention_seconds, self._verified_snapshot)
             report = await self._worker.run_in_thread(retention.delete_expired)
-            self._last_retention_at, self._is_retention_saved, self._verified_snapshot = (
+            self._last_retention_pass_at, self._is_retention_time_saved, self._verified_snapshot = (
                 wall_seconds(),
                 False,
-                retention.checked,
+                retention.verified_snapshot_name,
             )
             # A manifest cannot be written again.
-            self._corrupt_objects = tuple(name for name in report.corrupt if not is_manifest(name))
-            problem = problem or report.problem
+            self._corrupt_objects = tuple(
+                name for name in report.corrupt_object_names if not is_manifest(name)
+            )
+            problem = problem or report.failure_reason
         self.problem = problem
         return True
 
@@ -190,30 +198,32 @@ class ArchiveMaintenance:
         The snapshot is built from the archive itself, so that the writer is not involved.
         """
         if held is None:
-            had = self._uploader.schedule.archived is not None
+            had = self._uploader.schedule.archived_position is not None
             self._missing_history_problem = (
                 "the database's snapshots are missing from cold storage" if had else ""
             )
             return self._missing_history_problem
-        if held.gap:
-            self._missing_history_problem = held.gap
+        if held.first_segment_after_gap:
+            self._missing_history_problem = held.first_segment_after_gap
         elif self._corrupt_objects or held.needs_snapshot():
             if self._restore_error is not None and boottime() < self._retry_restore_at:
                 self._missing_history_problem = (
                     self._restore_error.summary if isinstance(self._restore_error, Corrupt) else ""
                 )
-                return describe_problem(self._restore_error)
-            self._snapshot(archive, held)
+                return describe_error_for_status(self._restore_error)
+            self._write_snapshot(archive, held)
         return "; ".join(held.problems)
 
-    def _snapshot(self, archive: Archive, held: ArchiveState) -> None:
+    def _write_snapshot(self, archive: Archive, held: ArchiveState) -> None:
         folder = new_scratch_folder_path(self._directory)
         try:
             with translate_disk_full(folder):
                 folder.mkdir()
-            state = restore(archive, held.newest.bookmark, RealFileSystem(), folder / "database")
-            with FilePages(folder / "database", state) as pages:
-                archive.snapshot(
+            state = restore(
+                archive, held.newest_restore_point.bookmark, RealFileSystem(), folder / "database"
+            )
+            with FilePageSource(folder / "database", state) as pages:
+                archive.upload_snapshot(
                     pages,
                     SnapshotUpload(self._worker.new_upload_id(), self._worker.now),
                     self._corrupt_objects,

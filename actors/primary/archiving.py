@@ -17,11 +17,11 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cold import pools, timeline
-from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
+from raylite.actors.cold.access import ArchiveWorker, RevocableArchiveAccess
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
-from raylite.actors.cold.past import PastStateCache, copy_live_database, verify
-from raylite.actors.cold.snapshot import FilePages, SnapshotUpload, write_snapshot
+from raylite.actors.cold.past import TimeTravelFileCache, copy_live_database, verify
+from raylite.actors.cold.snapshot import FilePageSource, SnapshotUpload, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.features.extensions import READER_EXTENSIONS
@@ -32,7 +32,7 @@ from raylite.actors.primary.archive_maintenance import ArchiveMaintenance
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.past_read import read_past_state
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.directory import new_scratch_folder_path
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
@@ -76,58 +76,67 @@ class ArchiveManager:
         *,
         defer: bool = False,
     ) -> None:
-        self._committed_log, self._directory, self._clock_us = source, directory, clock_us
-        self._archive_access = access = ArchiveAccess(settings, database_id)
-        self._past_cache_directory, self._config = past, settings.config
-        self._repair_worker = ArchiveWorker(access, pools.reads())
+        self._committed_log, self._directory, self._get_time_us = source, directory, clock_us
+        self._archive_access = access = RevocableArchiveAccess(settings, database_id)
+        self._past_state_cache_directory, self._config = past, settings.config
+        self._repair_worker = ArchiveWorker(access, pools.create_read_executor())
         self._read_worker, self._query_worker = (
-            ArchiveWorker(access, pools.reads()),
-            ArchiveWorker(access, pools.queries()),
+            ArchiveWorker(access, pools.create_read_executor()),
+            ArchiveWorker(access, pools.create_query_executor()),
         )
         self._uploader = Uploader(
-            access.archive(), source, ArchiveWorker(access, pools.uploads()), self._on_uploaded
+            access.open_archive(),
+            source,
+            ArchiveWorker(access, pools.create_upload_executor()),
+            self._on_uploaded,
         )
         self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings.retention_seconds)
-        self._uploader.watcher = self._maintenance
+        self._uploader.archive_watcher = self._maintenance
         self._counted_log_bytes = 0
         self._backlog_count_timer: asyncio.TimerHandle | None = None
         self._compaction_timer: asyncio.TimerHandle | None = None
         self._is_compaction_scheduled = False
         self._count_committed_bytes()
         if defer:
-            self._uploader.schedule.defer_inspection(boottime() + limits.COLD_SEGMENT_SECONDS)
+            self._uploader.schedule.defer_archive_inspection(boottime() + limits.COLD_SEGMENT_SECONDS)
 
     # Uploads
 
-    def committed(self) -> None:
+    def on_committed(self) -> None:
         """Schedule an update of the upload backlog after a commit. This runs on the write path, so it must be cheap."""
         if self._backlog_count_timer is None and not self._archive_access.is_fenced:
             self._backlog_count_timer = asyncio.get_running_loop().call_later(
-                limits.COLD_BACKLOG_COUNT_SECONDS, self._count_committed_bytes
+                limits.UPLOAD_BACKLOG_RECOUNT_SECONDS, self._count_committed_bytes
             )
 
     @property
-    def refusal(self) -> Overloaded | None:
+    def write_rejection_error(self) -> Overloaded | None:
         """The error that rejects writes while the upload backlog is too large, or None."""
-        return self._uploader.schedule.refusal
+        return self._uploader.schedule.backpressure_error
 
-    def state(self) -> UploadState:
+    def snapshot_state(self) -> UploadState:
         """Return the status of uploads. If they have no problem, report any problem of snapshots or retention."""
         state = self._uploader.state()
-        return state if state.problem else msgspec.structs.replace(state, problem=self._maintenance.problem)
+        return (
+            state
+            if state.failure_reason
+            else msgspec.structs.replace(state, failure_reason=self._maintenance.problem)
+        )
 
     async def flush(self, position: Bookmark) -> None:
         """Return once everything up to the committed entry `position` is uploaded, or raise `Unreachable`."""
         self._archive_access.check_not_fenced()
         self._count_committed_bytes()
-        await self._uploader.flush(position, limits.COLD_FLUSH_SECONDS)
+        await self._uploader.flush(position, limits.COLD_FLUSH_TIMEOUT_SECONDS)
 
     async def run(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
         """Upload and maintain the archive until cancelled. `take_snapshot` returns a snapshot of the live database."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._uploader.run())
-                group.create_task(self._maintenance.run(on_retention=self._compact_later))
+                group.create_task(
+                    self._maintenance.run(on_retention=self._schedule_compaction_to_archived_entry)
+                )
                 await self._repair_log_gaps(take_snapshot)
         finally:
             self.fence()
@@ -146,53 +155,53 @@ class ArchiveManager:
             self._backlog_count_timer = None
         committed = self._committed_log.committed_bytes()
         if committed > self._counted_log_bytes:
-            self._uploader.committed(committed - self._counted_log_bytes)
+            self._uploader.on_bytes_committed(committed - self._counted_log_bytes)
             self._counted_log_bytes = committed
 
     # Log compaction
 
     def _on_uploaded(self, _: Bookmark) -> None:
-        self._compact_later()
+        self._schedule_compaction_to_archived_entry()
 
-    def _compact_later(self) -> None:
+    def _schedule_compaction_to_archived_entry(self) -> None:
         """Schedule the compaction of the followers' logs up to the newest archived entry.
 
         The delay lets an actor that is just starting from the archive still find the later entries.
         """
-        held = self._uploader.schedule.archived
+        held = self._uploader.schedule.archived_position
         if held is not None and not self._is_compaction_scheduled:
             self._is_compaction_scheduled = True
-            self._schedule_compaction(held, limits.COMPACTION_DELAY_SECONDS)
+            self._set_compaction_timer(held, limits.COMPACTION_DELAY_SECONDS)
 
-    def _schedule_compaction(self, held: Bookmark, seconds: float) -> None:
+    def _set_compaction_timer(self, held: Bookmark, seconds: float) -> None:
         if self._compaction_timer is not None:
             self._compaction_timer.cancel()
         if not self._archive_access.is_fenced:
             self._compaction_timer = asyncio.get_running_loop().call_later(
-                seconds, self._compact, held, seconds
+                seconds, self._request_log_compaction, held, seconds
             )
 
-    def _compact(self, held: Bookmark, waited_seconds: float) -> None:
+    def _request_log_compaction(self, held: Bookmark, waited_seconds: float) -> None:
         """Ask the followers to compact their logs, and repeat the request at growing intervals in case they miss it."""
         self._is_compaction_scheduled = False
-        if self._uploader.schedule.covers(held):  # otherwise the archive has turned out to be corrupt
+        if self._uploader.schedule.is_archived(held):  # otherwise the archive has turned out to be corrupt
             self._committed_log.compact(held)
-        if self._uploader.schedule.archived != held:
-            self._compact_later()
+        if self._uploader.schedule.archived_position != held:
+            self._schedule_compaction_to_archived_entry()
         elif waited_seconds * _COMPACTION_BACKOFF_FACTOR < limits.COLD_RETENTION_CHECK_SECONDS:
-            self._schedule_compaction(held, waited_seconds * _COMPACTION_BACKOFF_FACTOR)
+            self._set_compaction_timer(held, waited_seconds * _COMPACTION_BACKOFF_FACTOR)
 
     # Repairs
 
-    async def find_foreign_entry(self) -> Bookmark | None:
+    async def find_conflicting_entry(self) -> Bookmark | None:
         """Return the archive's newest entry if it is not in this primary's log, or else None.
 
         The archive can hold such a conflicting entry after a disk was cloned.
         """
         await self._uploader.may_change_archive(
-            await self._repair_worker.run_in_thread(self._archive_access.archive().inspect)
+            await self._repair_worker.run_in_thread(self._archive_access.open_archive().inspect)
         )
-        return self._uploader.foreign
+        return self._uploader.conflicting_archived_position
 
     async def restart_from_snapshot(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
         """Continue the archive from a snapshot of the live database. Nothing is deleted.
@@ -202,9 +211,9 @@ class ArchiveManager:
         """
         async with _temporary_folder(self._directory) as folder:
             taken = await take_snapshot()
-            await threads.run(_clone_snapshot, taken.snapshot, folder / "live")
+            await threads.run_in_thread(_clone_snapshot, taken.snapshot, folder / "live")
             write = partial(
-                self._write_snapshot, folder / "live", taken.bookmark, self._committed_log.epochs()
+                self._write_snapshot, folder / "live", taken.bookmark, self._committed_log.epoch_table()
             )
             await self._repair_worker.run_in_thread(write)
         self._uploader.resume()
@@ -216,24 +225,24 @@ class ArchiveManager:
             0,
         )
         while True:
-            await self._uploader.gap.wait()
+            await self._uploader.log_gap_event.wait()
             try:
-                if await self.find_foreign_entry() is None:
+                if await self.find_conflicting_entry() is None:
                     await self.restart_from_snapshot(take_snapshot)
                 failures = 0
                 self._maintenance.on_archive_repaired()
             except Error:  # the next upload fails too, and reports the reason
-                await asyncio.sleep(backoff.delay(failures, machine.here.random()))
+                await asyncio.sleep(backoff.delay_seconds(failures, machine.current_machine.random()))
                 failures += 1
-            self._uploader.gap.clear()
+            self._uploader.log_gap_event.clear()
 
     def _write_snapshot(self, path: Path, position: Bookmark, epochs: tuple[tuple[int, int], ...]) -> None:
         pages = path.stat().st_size // PAGE_SIZE
         state = SnapshotState(
-            self._archive_access.database_id, position, self._clock_us(), pages, epochs=epochs
+            self._archive_access.database_id, position, self._get_time_us(), pages, epoch_starts=epochs
         )
-        with FilePages(path, state) as source:
-            store = self._archive_access.archive(marker_age_seconds=0.0).store
+        with FilePageSource(path, state) as source:
+            store = self._archive_access.open_archive(marker_age_seconds=0.0).store
             write_snapshot(
                 store,
                 source,
@@ -243,39 +252,41 @@ class ArchiveManager:
 
     # Reading. Each `goal` is a committed entry, which is uploaded first.
 
-    async def moment(self, time_us: int) -> str:
+    async def bookmark_at_time(self, time_us: int) -> str:
         """Return the bookmark of the newest entry that is not later than `time_us`, in microseconds since 1970.
 
         Raises `ParameterError` if no such entry is kept, and `Unreachable` if the store fails.
         """
-        await self.flush(self._committed_log.newest())
+        await self.flush(self._committed_log.newest_position())
         found = await self._read_worker.run_in_thread(
-            partial(timeline.entry_at_time, self._archive_access.archive(), time_us, self._clock_us())
+            partial(timeline.entry_at_time, self._archive_access.open_archive(), time_us, self._get_time_us())
         )
         return str(found.bookmark)
 
-    async def span(self) -> TimeSpan:
+    async def restorable_range(self) -> TimeSpan:
         """Return the oldest and the newest state that can be restored from the archive."""
-        await self.flush(self._committed_log.newest())
+        await self.flush(self._committed_log.newest_position())
         found = await self._read_worker.run_in_thread(
-            partial(timeline.restorable_range, self._archive_access.archive())
+            partial(timeline.restorable_range, self._archive_access.open_archive())
         )
         oldest, newest = found.oldest, found.newest
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
 
-    async def read(self, query: Query, goal: Bookmark, cursor: Cursor | None = None) -> Execution:
+    async def try_read_on_calling_thread(
+        self, query: Query, goal: Bookmark, cursor: Cursor | None = None
+    ) -> ExecutionResult:
         """Run a query on the database as it was at the log position `goal`.
 
         Raises `BookmarkError` if that state is no longer kept, and `NotAllowed` if the query would write.
         """
         deadline = boottime() + query.seconds
-        path = await self.file(goal)
+        path = await self.get_past_state_file(goal)
         execution = await self._query_worker.run_in_thread(
             lambda: read_past_state(
                 path, query, deadline - boottime(), self._config, READER_EXTENSIONS, cursor
             )
         )
-        if execution.forward:
+        if execution.needs_writer:
             raise NotAllowed(
                 "writing to a past state of the database",
                 "Write to the current database, without `at()` or `--at`, or fork the database at that point and write "
@@ -283,26 +294,26 @@ class ArchiveManager:
             )
         return execution
 
-    async def file(self, goal: Bookmark) -> Path:
+    async def get_past_state_file(self, goal: Bookmark) -> Path:
         """Return a cached file with the database as it was at the log position `goal`. Later calls may evict the file.
 
         Raises `BookmarkError` if that state is no longer kept, `StorageFull`, and what the store raises.
         """
         await self.flush(goal)
-        archive = self._archive_access.archive()
+        archive = self._archive_access.open_archive()
         return await self._read_worker.run_in_thread(
-            lambda: PastStateCache(self._past_cache_directory, RealFileSystem(), wall_seconds).file(
-                archive, goal
-            )
+            lambda: TimeTravelFileCache(
+                self._past_state_cache_directory, RealFileSystem(), wall_seconds
+            ).get_or_restore_file(archive, goal)
         )
 
-    async def fork(self, fork_id: str, goal: Bookmark) -> int:
+    async def create_fork(self, fork_id: str, goal: Bookmark) -> int:
         """Create a fork's archive at the entry `goal`. Return that entry's time in microseconds. Safe to repeat."""
         await self.flush(goal)
         manifest = await self._read_worker.run_in_thread(
-            partial(fork, self._archive_access.archive(), fork_id, goal, boottime)
+            partial(fork, self._archive_access.open_archive(), fork_id, goal, boottime)
         )
-        return manifest.state.time_us
+        return manifest.snapshot_state.time_us
 
     async def verify(self, snapshot: Snapshot, goal: Bookmark) -> Verified | Corrupt:
         """Compare a snapshot of the live database at the log position `goal` with a restore from cold storage.
@@ -311,11 +322,11 @@ class ArchiveManager:
         """
         self._archive_access.check_not_fenced()
         async with _temporary_folder(self._directory) as folder:
-            live = await threads.run(copy_live_database, snapshot, folder)
+            live = await threads.run_in_thread(copy_live_database, snapshot, folder)
             await self.flush(goal)
             try:
                 return await self._query_worker.run_in_thread(
-                    partial(verify, self._archive_access.archive(), goal, live, READER_EXTENSIONS)
+                    partial(verify, self._archive_access.open_archive(), goal, live, READER_EXTENSIONS)
                 )
             except OSError:
                 self._archive_access.check_not_fenced()  # the next primary has removed the folder
@@ -329,7 +340,7 @@ async def _temporary_folder(directory: Path) -> AsyncGenerator[Path]:
     try:
         yield folder
     finally:
-        await threads.run(partial(shutil.rmtree, folder, ignore_errors=True))
+        await threads.run_in_thread(partial(shutil.rmtree, folder, ignore_errors=True))
 
 
 def _clone_snapshot(snapshot: Snapshot, path: Path) -> None:

@@ -23,9 +23,9 @@ class CommittedLog:
             Corrupt: The log no longer has the position `after`.
             Unreachable: No follower that responds has the chunks.
         """
-        if not self.waiting_bytes(after):
+        if not self.estimate_bytes_after(after):
             return []
-        response = await self._replicator.read(after, committed=True)
+        response = await self._replicator.read_log(after, committed=True)
         if isinstance(response, m.PositionNotFound):
             raise Corrupt(
                 "the database's log",
@@ -39,9 +39,9 @@ class CommittedLog:
             )
         return response.chunks
 
-    def newest(self) -> Bookmark:
+    def newest_position(self) -> Bookmark:
         """Return the newest committed entry."""
-        committed = self._replicator.core.committed
+        committed = self._replicator.core.commit_position
         assert committed is not None, "the takeover is complete"
         return committed
 
@@ -49,40 +49,42 @@ class CommittedLog:
         """Return the size of the chunks that were committed in this epoch."""
         leader = self._replicator.core.leader
         assert leader is not None, "the takeover is complete"
-        waiting = leader.window.run(leader.commit_index.ordinal, leader.window.end)
-        return leader.window.added - sum(one.size for one in waiting)
+        waiting = leader.chunk_window.run(
+            leader.commit_index.committed_ordinal, leader.chunk_window.end_ordinal
+        )
+        return leader.chunk_window.total_added_bytes - sum(one.size_bytes for one in waiting)
 
     def compact(self, uploaded: Bookmark) -> None:
         """Let the followers compact their logs up to an entry that cold storage holds."""
-        self._replicator.compact(uploaded)
+        self._replicator.compact_follower_logs(uploaded)
 
-    def epochs(self) -> tuple[tuple[int, int], ...]:
+    def epoch_table(self) -> tuple[tuple[int, int], ...]:
         """Return the table that says which epoch wrote each range of the log. See `LogHistory`."""
-        history = self._replicator.core.history
+        history = self._replicator.core.log_history
         assert history is not None, "the takeover is complete"
-        return history.epochs
+        return history.epoch_table
 
-    async def has(self, position: Bookmark) -> bool:
+    async def contains_position(self, position: Bookmark) -> bool:
         """Return whether the log contains this position, or True if that can no longer be determined."""
-        history = self._replicator.core.history
+        history = self._replicator.core.log_history
         assert history is not None, "the takeover is complete"
         if not history.contains(position):
             return False
         if history.has_digest_for(position):
             return True
         # A clone counts the same epochs and sequences as its original. Only the digest tells them apart.
-        response = await self._replicator.read(position)
+        response = await self._replicator.read_log(position)
         return (
             isinstance(response, m.Chunks)
             or not response.base.sequence <= position.sequence <= response.tail.sequence
         )
 
-    def waiting_bytes(self, after: Bookmark) -> int:
+    def estimate_bytes_after(self, after: Bookmark) -> int:
         """Estimate the upload backlog: 1 if anything after this position is committed, else 0.
 
         The real size in bytes is not known.
         """
-        committed = self.newest()
+        committed = self.newest_position()
         if after.digest == committed.digest:
             return 0
         return int(after.sequence <= committed.sequence)  # if equal, `after` lies within that entry

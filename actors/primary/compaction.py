@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.primary import PrimaryCore
+from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.progress import PeerProgress, PeerState
-from raylite.actors.service.links import ActorLink
+from raylite.actors.service.links import ReconnectingActorLink
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member
 
@@ -19,55 +19,66 @@ class CompactionRequester:
     A follower compacts only up to the commit index that it knows.
     """
 
-    def __init__(self, core: PrimaryCore, link: Callable[[Member], ActorLink]) -> None:
-        self._core, self._link = core, link
+    def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
+        self._primary_core, self._get_follower_link = core, link
         self._target_position: Bookmark | None = None
-        self._acknowledged: set[str] = set()
+        self._acknowledged_peers: set[str] = set()
         self._peers_to_retry: set[str] = set()
 
-    def start(self, uploaded: Bookmark) -> None:
+    def request_compaction(self, uploaded: Bookmark) -> None:
         """Ask all followers to compact their logs up to this committed entry."""
-        self._target_position, self._acknowledged, self._peers_to_retry = uploaded, set(), set()
+        self._target_position, self._acknowledged_peers, self._peers_to_retry = uploaded, set(), set()
         for peer in self._eligible_followers():
-            self._send(peer, uploaded)
+            self._send_request(peer, uploaded)
 
     def is_unacknowledged(self, peer_id: str) -> bool:
         """Return whether this follower has not acknowledged the latest compaction request."""
-        return self._target_position is not None and peer_id not in self._acknowledged
+        return self._target_position is not None and peer_id not in self._acknowledged_peers
 
-    def repeat(self, peer_id: str) -> None:
+    def schedule_retry(self, peer_id: str) -> None:
         """Send an unacknowledged compaction request again once this follower has caught up."""
         if self.is_unacknowledged(peer_id):
             self._peers_to_retry.add(peer_id)
 
-    def tick(self) -> None:
+    def send_due_retries(self) -> None:
         """Resend the compaction request to each follower that awaits a retry and has now caught up."""
         if self._peers_to_retry and self._target_position is not None:
             for peer in self._eligible_followers():
-                if peer.id in self._peers_to_retry and _was_sent_commit(peer, self._target_position):
-                    self._send(peer, self._target_position)
+                if peer.id in self._peers_to_retry and _was_sent_commit_index(peer, self._target_position):
+                    self._send_request(peer, self._target_position)
 
     def _eligible_followers(self) -> list[PeerProgress]:
-        leader = self._core.leader
-        return [one for one in leader.peers.values() if one.member and not one.conflict] if leader else []
+        leader = self._primary_core.leader
+        return (
+            [one for one in leader.peers.values() if one.member and not one.conflicting_commit_position]
+            if leader
+            else []
+        )
 
-    def _send(self, peer: PeerProgress, uploaded: Bookmark) -> None:
+    def _send_request(self, peer: PeerProgress, uploaded: Bookmark) -> None:
         assert peer.member is not None, "only followers compact"
-        assert self._core.history is not None, "a leader has a history"
-        is_complete = _was_sent_commit(peer, uploaded)
+        assert self._primary_core.log_history is not None, "a leader has a history"
+        is_complete = _was_sent_commit_index(peer, uploaded)
         (self._peers_to_retry.discard if is_complete else self._peers_to_retry.add)(peer.id)
-        request = m.Compact(self._core.database, peer.member.incarnation, uploaded, self._core.history.epochs)
-        self._link(peer.member).post(
+        request = m.Compact(
+            self._primary_core.database_id,
+            peer.member.incarnation,
+            uploaded,
+            self._primary_core.log_history.epoch_table,
+        )
+        self._get_follower_link(peer.member).post_request(
             request, partial(self._on_response, peer.id, uploaded if is_complete else None)
         )
 
     def _on_response(self, peer_id: str, uploaded: Bookmark | None, reply: object) -> None:
         if isinstance(reply, m.Compacted) and uploaded == self._target_position:
-            self._acknowledged.add(peer_id)
+            self._acknowledged_peers.add(peer_id)
 
 
-def _was_sent_commit(peer: PeerProgress, uploaded: Bookmark) -> bool:
+def _was_sent_commit_index(peer: PeerProgress, uploaded: Bookmark) -> bool:
     """Return whether the follower was sent both the entry `uploaded` and a commit index that covers it."""
     if peer.state is not PeerState.STREAMING or peer.sent_commit_position is None:
         return False
-    return min(peer.sent_commit_position.sequence, peer.next_position.sequence) >= uploaded.sequence
+    return (
+        min(peer.sent_commit_position.sequence, peer.position_before_next_chunk.sequence) >= uploaded.sequence
+    )

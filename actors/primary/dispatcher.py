@@ -13,20 +13,20 @@ from raylite.actors.core.gate import HeldResponse
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.scheduler.cursors import Cursors
+from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.read_pool import ReadPool, WriterCounters
-from raylite.actors.scheduler.request import Request, RequestState, Transition
+from raylite.actors.scheduler.request import RequestEvent, RequestState, ScheduledRequest
 from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.sqlite.engine import ExtensionFactories
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.handoff import ChunkHandoff
-from raylite.actors.writer.jobs import FileJob, JobFactory, WriteJob
+from raylite.actors.writer.jobs import InternalWriteJob, JobFactory, WriteJob
 from raylite.actors.writer.transactions import TransactionManager
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
@@ -55,48 +55,48 @@ class QueryDispatcher:
         after_write: Called after each write job has run.
 
     Attributes:
-        drained_until: Until when new queries are rejected, because the primary is about to be stopped.
+        rejects_queries_until: Until when new queries are rejected, because the primary is about to be stopped.
     """
 
     def __init__(
         self,
-        service: Service,
+        service: ActorService,
         replicator: Replicator,
         file: PrimaryFile,
         workers: DatabaseWorkers,
         handoff: ChunkHandoff,
         idleness: IdleTimer,
         archiving: ArchiveManager | None,
-        cursors: Cursors,
+        cursors: CursorManager,
         report_corruption: Callable[[Exception], None],
         reader_extensions: ExtensionFactories,
         job_factories: Mapping[type[Query], JobFactory],
         after_write: Callable[[], None],
     ) -> None:
         core, config = replicator.core, service.settings.config
-        assert core.queries is not None, "the takeover is complete"
+        assert core.query_gate is not None, "the takeover is complete"
         assert core.leader is not None, "the takeover is complete"
-        self._name, self._output_gate, self._leader = core.name, core.queries, core.leader
-        self._service, self._responder, self._replicator, self._file = (
+        self._database_name, self._output_gate, self._leader = core.name, core.query_gate, core.leader
+        self._service, self._responder, self._replicator, self._primary_file = (
             service,
-            service.responder,
+            service.query_responder,
             replicator,
             file,
         )
         self._chunk_handoff, self._idle_timer, self._archive_manager = handoff, idleness, archiving
         self._report_corruption, self._max_query_seconds = report_corruption, config.max_query_seconds
-        self._loop, self._cursors = asyncio.get_running_loop(), cursors
-        self._pending_responses: dict[Request, DeferredReply[Answer | Failure]] = {}
-        self._jobs: dict[Request, asyncio.Future[tuple[JobResult, Bookmark]]] = {}
-        self._is_stuck = False
-        self._admission = workers.resources.admission
-        self._admitted_count = self._drains = 0
-        self.drained_until = 0.0
-        self._job_factories, self._after_write = job_factories, after_write
+        self._loop, self._cursor_manager = asyncio.get_running_loop(), cursors
+        self._pending_responses: dict[ScheduledRequest, DeferredReply[Answer | Failure]] = {}
+        self._job_futures: dict[ScheduledRequest, asyncio.Future[tuple[JobResult, Bookmark]]] = {}
+        self._has_stuck_statement = False
+        self._admission_control = workers.resources.admission_control
+        self._admitted_query_count = self._active_drain_count = 0
+        self.rejects_queries_until = 0.0
+        self._job_factories, self._on_write_job_ended = job_factories, after_write
         self.writer = Writer(core.name, file, workers, handoff, self, config.transaction_seconds)
-        self.reads = ReadPool(
+        self.read_pool = ReadPool(
             core.name,
-            str(file.database),
+            str(file.database_path),
             config,
             workers,
             self,
@@ -105,7 +105,9 @@ class QueryDispatcher:
             extensions=reader_extensions,
         )
         self.transactions = TransactionManager(core.name, self.writer, idleness, config)
-        self.checkpointer = Checkpointer(core.name, file, self.writer, self.reads, core.leader, service.spawn)
+        self.checkpointer = Checkpointer(
+            core.name, file, self.writer, self.read_pool, core.leader, service.spawn
+        )
 
     # Requests
 
@@ -124,37 +126,39 @@ class QueryDispatcher:
         if (query.only_reads or query.expect_read) and type(query) is Query:
             if query.transaction:  # it would stay open on a pooled connection
                 raise NotAllowed("a transaction on a read-only connection", "Send the reads as a batch.")
-            self._admit(query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE)
-            read = Request(query, arrived, seconds)
+            self._admit_query(
+                query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE
+            )
+            read = ScheduledRequest(query, arrived, seconds)
             response = self._pending_responses[read] = DeferredReply(loop=self._loop)
-            if (inline := self.reads.read_inline(query, seconds - waited)) is None:
-                read.cursor = self._cursors.prepare(query)
-                self.reads.submit(read)
+            if (inline := self.read_pool.try_read_on_event_loop(query, seconds - waited)) is None:
+                read.cursor = self._cursor_manager.prepare(query)
+                self.read_pool.submit(read)
             else:
-                read.apply(Transition.START)
+                read.apply_event(RequestEvent.START)
                 self.on_read_finished(read, *inline)
             return response
         write = self._job_factories[type(query)](query, arrived, seconds)
         query = write.query
-        self._admit(query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE)
+        self._admit_query(query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE)
         response = self._pending_responses[write] = DeferredReply(loop=self._loop)
         try:
             if query.transaction:
-                self.transactions.attach_step(write, caller)
+                self.transactions.attach_job_to_transaction(write, caller)
         except TransactionLost as error:
-            self.fail(write, error)
+            self.fail_request(write, error)
         else:
-            write.cursor = self._cursors.prepare(query)
+            write.cursor = self._cursor_manager.prepare(query)
             if write.cursor is not None and write.transaction is not None:
                 write.cursor.on_fetch = partial(self.transactions.keep_alive, write.transaction)
             self.writer.submit(write)
         return response
 
-    async def run(self, job: FileJob) -> tuple[JobResult, Bookmark]:
+    async def run(self, job: InternalWriteJob) -> tuple[JobResult, Bookmark]:
         """Run an internal write job. Return its result and bookmark, once every log entry that it saw is committed."""
-        self._admit(job.query.bookmark)
+        self._admit_query(job.query.bookmark)
         future: asyncio.Future[tuple[JobResult, Bookmark]] = self._loop.create_future()
-        self._jobs[job] = future
+        self._job_futures[job] = future
         self.writer.submit(job)
         try:
             return await future
@@ -163,9 +167,9 @@ class QueryDispatcher:
             raise
 
     @contextlib.contextmanager
-    def count_as_query(self, bookmark: str) -> Generator[None]:
+    def track_as_query_in_flight(self, bookmark: str) -> Generator[None]:
         """Count the enclosed block, such as a historical read, as a query in flight. Raises as `submit` does."""
-        self._admit(bookmark)
+        self._admit_query(bookmark)
         try:
             yield
         finally:
@@ -174,9 +178,11 @@ class QueryDispatcher:
     @property
     def queries_in_flight(self) -> list[tuple[Query, float]]:
         """The queries without a response and the idle transactions, each with its start time."""
-        return [(one.query, one.arrived) for one in self._pending_responses] + self.transactions.idle
+        return [
+            (one.query, one.arrived_at) for one in self._pending_responses
+        ] + self.transactions.idle_transactions
 
-    def committed(self) -> None:
+    def on_committed(self) -> None:
         """Start a checkpoint or the next group commit, if one was waiting for the commit index to advance."""
         self.checkpointer.start_if_due()
         self.writer.schedule_soon()
@@ -189,21 +195,22 @@ class QueryDispatcher:
 
         Returns:
             Whether all ended within `seconds`, and no cursor is open. If so, the primary admits queries again only
-            after `QUIESCED_RESTART_SECONDS`, in case it has not been stopped by then. Otherwise it admits them again at
+            after `RESTART_AFTER_QUIESCE_SECONDS`, in case it has not been stopped by then. Otherwise it admits them
+                again at
             once.
         """
-        self._drains += 1
+        self._active_drain_count += 1
         try:
             async with asyncio.timeout(seconds):
                 await wait_until(partial(self._advance_drain, force))
         except TimeoutError:
             return False
         finally:
-            self._drains -= 1
+            self._active_drain_count -= 1
         # A cursor can stay open for hours, so clients must not wait for it.
-        if self._cursors.any_open() and not force:
+        if self._cursor_manager.has_open_cursors() and not force:
             return False
-        self.drained_until = boottime() + limits.QUIESCED_RESTART_SECONDS
+        self.rejects_queries_until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS
         return True
 
     def _advance_drain(self, force: bool) -> bool:
@@ -216,63 +223,69 @@ class QueryDispatcher:
             for one in self._pending_responses
             if one.query.mode is Mode.SCRIPT and not one.query.transaction
         ]
-        writes = [one for one in (*scripts, *self._jobs) if isinstance(one, WriteJob)]
+        writes = [one for one in (*scripts, *self._job_futures) if isinstance(one, WriteJob)]
         for request in writes:
-            self.writer.reject_if_queued(request, NotPrimary(self._name, self._replicator.core.epoch))
-        if force:
-            return self._admitted_count == len(self._pending_responses) and all(
-                one.is_final for one in writes
+            self.writer.reject_if_queued(
+                request, NotPrimary(self._database_name, self._replicator.core.epoch)
             )
-        return not (self._admitted_count or self.transactions.idle)
+        if force:
+            return self._admitted_query_count == len(self._pending_responses) and all(
+                one.is_finished for one in writes
+            )
+        return not (self._admitted_query_count or self.transactions.idle_transactions)
 
     def stop(self) -> None:
         """Fail every request. Nothing starts or is acknowledged after this call."""
         self.writer.stop()
-        self.reads.stop()
+        self.read_pool.stop()
         self.transactions.stop()
         reason = "the database's primary stopped before it responded"
-        for request in (*self._pending_responses, *self._jobs):
+        for request in (*self._pending_responses, *self._job_futures):
             if isinstance(request, WriteJob):
-                self.fail(request, NoReply(self._name, reason))
+                self.fail_request(request, NoReply(self._database_name, reason))
             else:
-                self.fail(request, Unreachable(f"database {self._name!r}", reason))
+                self.fail_request(request, Unreachable(f"database {self._database_name!r}", reason))
 
     async def close(self) -> None:
         """Stop, close the read connections and wait for the writer's running job. Safe to repeat."""
         self.stop()
-        await self.reads.close()
-        await self.writer.join()
+        await self.read_pool.close()
+        await self.writer.interrupt_and_wait()
 
-    def _admit(self, bookmark: str, *, in_transaction: bool = False, checks_key: bool = False) -> None:
+    def _admit_query(self, bookmark: str, *, in_transaction: bool = False, checks_key: bool = False) -> None:
         """Admit a query or raise. A rejected query still resets the idle timer."""
-        self._idle_timer.add(1)
+        self._idle_timer.add_operations(1)
         now = boottime()
         try:
-            if (self._drains or now < self.drained_until) and not (in_transaction or checks_key):
-                raise NotPrimary(self._name, self._replicator.core.epoch)
+            if (self._active_drain_count or now < self.rejects_queries_until) and not (
+                in_transaction or checks_key
+            ):
+                raise NotPrimary(self._database_name, self._replicator.core.epoch)
             if not in_transaction:
-                self._admission.check(self._name, self._admitted_count)
+                self._admission_control.check_capacity(self._database_name, self._admitted_query_count)
             self._output_gate.admit(
                 Bookmark.parse(bookmark) if bookmark else None, now, in_transaction=in_transaction
             )
         except Error as error:
-            self._responder.fail(error)
-            self._idle_timer.add(-1)
+            self._responder.build_failure_response(error)
+            self._idle_timer.add_operations(-1)
             raise
-        self._admitted_count += 1
-        self._admission.queries_in_flight += 1
+        self._admitted_query_count += 1
+        self._admission_control.queries_in_flight += 1
 
     def _end_query(self) -> None:
-        self._admitted_count -= 1
-        self._admission.queries_in_flight -= 1
-        self._idle_timer.add(-1)
-        self._output_gate.release_slot()
+        self._admitted_query_count -= 1
+        self._admission_control.queries_in_flight -= 1
+        self._idle_timer.add_operations(-1)
+        self._output_gate.release_query_slot()
 
     # Responses
 
-    def on_read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+    def on_read_finished(
+        self, request: ScheduledRequest, execution: ExecutionResult, position: Bookmark
+    ) -> None:
         """Respond to a finished read, once every log entry that the read saw is committed."""
-        self._finish(request, JobResult(execution, position, False))
+        self._hold_response_until_committed(request, JobResult(execution, position, False))
 
     def on_write_finished(self, request: WriteJob, result: JobResult) -> None:
         """Respond to a write job that has run, once its log entry is committed."""
@@ -280,55 +293,60 @@ class QueryDispatcher:
         if request.transaction is not None:
             self.transactions.on_step_ended(request.transaction, error)
         elif isinstance(error, TransactionLost):  # a retried COMMIT; the engine does not know the reason
-            lost = self.transactions.lost(request.query)
-            result = msgspec.structs.replace(result, execution=Execution([], False, lost))
-        self._finish(request, result)
-        self._after_write()
+            lost = self.transactions.build_transaction_lost_error(request.query)
+            result = msgspec.structs.replace(result, execution=ExecutionResult([], False, lost))
+        self._hold_response_until_committed(request, result)
+        self._on_write_job_ended()
 
-    def fail(self, request: Request, error: Error) -> None:
+    def fail_request(self, request: ScheduledRequest, error: Error) -> None:
         """Respond with an error, unless the request has its response already."""
-        if request.is_final:
+        if request.is_finished:
             return
         has_run = request.state is RequestState.AWAITING_QUORUM
-        request.apply(Transition.FAIL)
+        request.apply_event(RequestEvent.FAIL)
         if isinstance(request, WriteJob) and request.transaction is not None and not has_run:
             self.transactions.on_step_ended(request.transaction, error)
         self._end_query()
         if request in self._pending_responses:
-            self._pending_responses.pop(request).resolve(self._responder.fail(error))
-        elif not (future := self._jobs.pop(request)).done():
+            self._pending_responses.pop(request).resolve(self._responder.build_failure_response(error))
+        elif not (future := self._job_futures.pop(request)).done():
             future.set_exception(error)
 
-    def _finish(self, request: Request, result: JobResult) -> None:
+    def _hold_response_until_committed(self, request: ScheduledRequest, result: JobResult) -> None:
         """Hold a request's response until every log entry that the request may have seen is committed."""
         if isinstance(result.execution.error, Corrupt):
             self.report_corruption(result.execution.error)
-        if request.is_final:
+        if request.is_finished:
             return
-        request.apply(Transition.FINISH)
+        request.apply_event(RequestEvent.FINISH)
         now = boottime()
-        release = partial(self._release, request, result, now)
-        self._replicator.finished(
+        release = partial(self._send_held_response, request, result, now)
+        self._replicator.hold_response_until_committed(
             HeldResponse(release, result.position, result.wrote_entry, request.deadline, now)
         )
 
-    def _release(
-        self, request: Request, result: JobResult, ran_at: float, bookmark: Bookmark, error: Error | None
+    def _send_held_response(
+        self,
+        request: ScheduledRequest,
+        result: JobResult,
+        ran_at: float,
+        bookmark: Bookmark,
+        error: Error | None,
     ) -> None:
         if error is not None:
-            self.fail(request, error)
-        if request.is_final:
+            self.fail_request(request, error)
+        if request.is_finished:
             return
-        request.apply(Transition.RESPOND)
+        request.apply_event(RequestEvent.RESPOND)
         self._end_query()
-        if request in self._jobs:
-            if not (future := self._jobs.pop(request)).done():
+        if request in self._job_futures:
+            if not (future := self._job_futures.pop(request)).done():
                 future.set_result((result, bookmark))
-        elif result.execution.forward:
+        elif result.execution.needs_writer:
             self._pending_responses.pop(request).resolve(NEEDS_WRITER)
         else:
-            answer = self._responder.answer(
-                request.query, result.execution, bookmark, request.arrived, ran_at
+            answer = self._responder.build_response(
+                request.query, result.execution, bookmark, request.arrived_at, ran_at
             )
             if type(answer) is Failure and isinstance(request, WriteJob):
                 answer = request.add_failure_details(answer, result.execution)
@@ -338,52 +356,52 @@ class QueryDispatcher:
 
     def is_awaiting_quorum(self) -> bool:
         """Return whether log entries are waiting for a quorum."""
-        return self._leader.commit_index.uncommitted > 0
+        return self._leader.commit_index.uncommitted_chunk_count > 0
 
-    def refusal(self) -> Error | None:
+    def write_rejection_error(self) -> Error | None:
         """Return the error for writes while the followers' disks are full or uploads lag, or None."""
         return self._output_gate.write_rejection_error(boottime()) or (
-            self._archive_manager.refusal if self._archive_manager else None
+            self._archive_manager.write_rejection_error if self._archive_manager else None
         )
 
-    def wal_limit_rejection(self) -> Error | None:
+    def wal_limit_error(self) -> Error | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
         return self.checkpointer.refusal()
 
-    def position(self, deadline: float) -> Bookmark:
+    def wait_for_read_position(self, deadline: float) -> Bookmark:
         """Return a log position at or after the newest commit that any read connection has seen."""
-        return self._file.wait_for_read_position(deadline)
+        return self._primary_file.wait_for_read_position(deadline)
 
-    def counters(self) -> WriterCounters:
+    def writer_counters(self) -> WriterCounters:
         """Return the write connection's `last_insert_rowid()`, `changes()` and `total_changes()`, for reads."""
-        return self._file.engine.counters
+        return self._primary_file.engine.change_counters
 
     def is_committing(self) -> bool:
         """Return whether a read could see a commit that has no log entry yet."""
-        commits = self._file.engine.commits
-        return self.writer.is_executing or commits.ended < commits.begun
+        commits = self._primary_file.engine.commit_notifier
+        return self.writer.is_executing or commits.finished_commit_count < commits.started_commit_count
 
     def needs_wal_restart(self) -> bool:
         """Return whether slow reads should pause so that the WAL can restart.
 
         This is False while a transaction is open, because a pause would not help then.
         """
-        return self._file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.open_transaction is None
+        return self._primary_file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.open_transaction is None
 
     def report_corruption(self, error: Exception) -> None:
         """Report that the database file is corrupt or no longer matches the log."""
         self._report_corruption(error)
 
-    def stuck(self, error: Error) -> None:
+    def on_statement_stuck(self, error: Error) -> None:
         """End the primary, because a statement cannot be interrupted.
 
         If the statement still commits, its log entry is never replicated.
         """
-        if not self._is_stuck:
-            self._is_stuck = True
+        if not self._has_stuck_statement:
+            self._has_stuck_statement = True
             self._chunk_handoff.close()
             self._service.crash_soon(error)
 
     def crash(self, error: BaseException) -> None:
         """Crash the primary after an unexpected exception, which indicates a bug."""
-        self._service.surroundings.crash(error)
+        self._service.environment.crash(error)

@@ -12,39 +12,39 @@ from pathlib import Path
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.platform import log
-from raylite.actors.service.service import Service
-from raylite.actors.storage.directory import DatabaseFileRecord
+from raylite.actors.service.service import ActorService
+from raylite.actors.storage.directory import DatabaseFileMetadata
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error
 from raylite.policies.system import Settings, primary_or_replica_directory
 
 
-async def supply_commit_evidence(takeover: Takeover, service: Service, name: str) -> None:
+async def supply_commit_evidence(takeover: Takeover, service: ActorService, name: str) -> None:
     """Give the takeover the newest entry that local files or cold storage prove to be committed.
 
     Only a takeover that cannot trust its quorum needs this evidence. For any other, nothing is read.
     """
     takeover.awaits_required_position = True
-    while takeover.adopted is None:
+    while takeover.adopted_log is None:
         if takeover.awaited_members and takeover.awaits_required_position:
-            takeover.require_position(await find_newest_committed_entry(service, takeover.database))
-        await asyncio.sleep(limits.RETRY_SECONDS)
+            takeover.set_required_position(await find_newest_committed_entry(service, takeover.database))
+        await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
     if takeover.awaited_members:
         absent = ", ".join(one.follower for one in takeover.awaited_members)
         text = (
             f"The primary took over without {absent} after other followers restarted. If a follower's disk was "
-            f"restored from a snapshot, acknowledged writes after {takeover.adopted.tail} may be missing."
+            f"restored from a snapshot, acknowledged writes after {takeover.adopted_log.tail} may be missing."
         )
         log.write_event(log.Event("problem", text, "primary", service.region, name, takeover.epoch))
 
 
-async def find_newest_committed_entry(service: Service, database_id: str) -> Bookmark | None:
+async def find_newest_committed_entry(service: ActorService, database_id: str) -> Bookmark | None:
     """Return the newest entry in this node's database files or in cold storage. Skip a source that fails or is slow."""
-    directory = service.path(primary_or_replica_directory(database_id, "primary")).parent
+    directory = service.data_subdirectory(primary_or_replica_directory(database_id, "primary")).parent
     entries: list[Bookmark] = []
     with suppress(Error, TimeoutError):
-        async with asyncio.timeout(limits.COMMIT_SEARCH_SECONDS):
+        async with asyncio.timeout(limits.TAKEOVER_COMMIT_SEARCH_SECONDS):
             entries += await asyncio.to_thread(_entries_in_local_files, directory)
             entries += await asyncio.to_thread(_entries_in_cold_storage, service.settings, database_id)
     return max(entries, default=None)
@@ -59,11 +59,11 @@ def _entries_in_local_files(directory: Path) -> list[Bookmark]:
     with suppress(OSError):
         for path in directory.glob("*/record"):
             with suppress(OSError, Corrupt):
-                record = DatabaseFileRecord.decode(path.read_bytes())
-                entries.append(record.goal or record.applied)
+                record = DatabaseFileMetadata.decode(path.read_bytes())
+                entries.append(record.goal or record.applied_position)
     return entries
 
 
 def _entries_in_cold_storage(settings: Settings, database_id: str) -> list[Bookmark]:
     held = open_archive(settings.cold, settings.system_id, database_id).inspect() if settings.cold else None
-    return [held.newest.bookmark] if held else []
+    return [held.newest_restore_point.bookmark] if held else []

@@ -7,10 +7,10 @@ import contextlib
 from functools import partial
 
 from raylite.actors.core.leader import Leader
-from raylite.actors.ports.actors import Registrar
+from raylite.actors.ports.actors import InternalRegistryMethods
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
@@ -19,7 +19,7 @@ from raylite.policies.errors import Error, Unreachable
 
 
 async def request_hibernation(
-    idleness: IdleTimer, registrar: Registrar, database_id: str, seconds: float
+    idleness: IdleTimer, registrar: InternalRegistryMethods, database_id: str, seconds: float
 ) -> None:
     """Ask the registry to hibernate the database each time it has been idle for `seconds`. Never returns.
 
@@ -28,39 +28,43 @@ async def request_hibernation(
     await asyncio.sleep(limits.MIN_AWAKE_SECONDS)
     while True:
         await asyncio.sleep(
-            max(seconds - idleness.seconds, min(seconds, limits.QUIESCED_RESTART_SECONDS) / 4)
+            max(seconds - idleness.idle_seconds, min(seconds, limits.RESTART_AFTER_QUIESCE_SECONDS) / 4)
         )
-        if idleness.seconds >= seconds:
+        if idleness.idle_seconds >= seconds:
             with contextlib.suppress(Error):  # the request is repeated
                 await registrar.hibernate_if_idle(database_id)
 
 
 async def upload_and_check_idle(leader: Leader, archiving: ArchiveManager | None) -> bool:
     """Upload the committed log. Return True if no uncommitted entry, follower repair or log conflict remains."""
-    if leader.is_repairing_follower or leader.conflicts or leader.commit_index.uncommitted:
+    if (
+        leader.is_repairing_follower
+        or leader.conflicting_commits
+        or leader.commit_index.uncommitted_chunk_count
+    ):
         return False
-    position = leader.committed
+    position = leader.commit_position
     if archiving is not None:
         try:
-            async with asyncio.timeout(limits.QUIESCE_SECONDS):
+            async with asyncio.timeout(limits.QUIESCE_TIMEOUT_SECONDS):
                 await archiving.flush(position)
         except (TimeoutError, Unreachable):
             return False
-    return not leader.commit_index.uncommitted and leader.committed == position
+    return not leader.commit_index.uncommitted_chunk_count and leader.commit_position == position
 
 
-async def checkpoint(writer: Writer, file: PrimaryFile, committed: Bookmark) -> None:
+async def checkpoint_before_hibernation(writer: Writer, file: PrimaryFile, committed: Bookmark) -> None:
     """Checkpoint the WAL, so that the next primary on this node can open the file without reading cold storage."""
     if file.wal_bytes:
         with contextlib.suppress(Error, TimeoutError):  # the next primary then replays the entries
-            async with asyncio.timeout(limits.QUIESCE_SECONDS):
+            async with asyncio.timeout(limits.QUIESCE_TIMEOUT_SECONDS):
                 await writer.run_maintenance(partial(file.checkpoint, committed))
 
 
-class RestartTimer:
+class QuiescedPrimaryRestartTimer:
     """Restarts a primary that has stopped serving for a hibernation or deletion, if the registry does not end it."""
 
-    def __init__(self, primary: Service) -> None:
+    def __init__(self, primary: ActorService) -> None:
         self._primary = primary
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
@@ -73,11 +77,11 @@ class RestartTimer:
             error = Unreachable(
                 self._primary.name,
                 "the primary is restarting, because the database's hibernation or deletion "
-                f"did not finish within {limits.QUIESCED_RESTART_SECONDS:g} s",
+                f"did not finish within {limits.RESTART_AFTER_QUIESCE_SECONDS:g} s",
             )
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(
-                limits.QUIESCED_RESTART_SECONDS, self._primary.surroundings.crash, error
+                limits.RESTART_AFTER_QUIESCE_SECONDS, self._primary.environment.crash, error
             )
 
     def close(self) -> None:

@@ -10,8 +10,8 @@ import msgspec
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import parse_chunks_metadata
-from raylite.actors.core.primary import PrimaryCore
-from raylite.actors.service.links import ActorLink
+from raylite.actors.core.primary import PrimaryStateMachine
+from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -22,8 +22,8 @@ from raylite.policies.quorum import Member
 class LogReader:
     """Reads a primary's log from its followers. `link` returns the link to a follower, and connects if necessary."""
 
-    def __init__(self, core: PrimaryCore, link: Callable[[Member], ActorLink]) -> None:
-        self._core, self._link = core, link
+    def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
+        self._primary_core, self._get_follower_link = core, link
         self._unresponsive_followers: set[Member] = set()
 
     async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.PositionNotFound:
@@ -40,27 +40,37 @@ class LogReader:
             Unreachable: No follower whose log matches the primary's responded in time.
         """
         try:
-            async with asyncio.timeout(limits.CALL_SECONDS):
-                return await self._read(after, committed)
+            async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
+                return await self._read_from_any_follower(after, committed)
         except TimeoutError:
             raise Unreachable(
                 "cannot read the database's log",
-                f"no follower responded to a request for log entries within {limits.CALL_SECONDS:g} s",
+                f"no follower responded to a request for log entries within {limits.ACTOR_CALL_TIMEOUT_SECONDS:g} s",
             ) from None
 
-    async def _read(self, after: Bookmark, committed: bool) -> m.Chunks | m.PositionNotFound:
+    async def _read_from_any_follower(
+        self, after: Bookmark, committed: bool
+    ) -> m.Chunks | m.PositionNotFound:
         while True:
             best_reply: m.Chunks | m.PositionNotFound | None = None
-            leader = self._core.leader
-            agreeing, agreed = (leader.matching_followers, leader.window.start) if leader else ([], after)
+            leader = self._primary_core.leader
+            agreeing, agreed = (
+                (leader.followers_with_matching_log, leader.chunk_window.start_position)
+                if leader
+                else ([], after)
+            )
             for member in sorted(agreeing, key=lambda one: one in self._unresponsive_followers):
                 if isinstance(best_reply, m.PositionNotFound) and member in self._unresponsive_followers:
                     break
                 reply = await self._read_from_follower(member, after)
                 if isinstance(reply, m.Chunks):
                     if committed and reply.chunks:
-                        reply = await self._committed(after, reply, agreed)
-                        if not reply.chunks and leader is not None and leader.window.start != agreed:
+                        reply = await self._keep_committed_chunks(after, reply, agreed)
+                        if (
+                            not reply.chunks
+                            and leader is not None
+                            and leader.chunk_window.start_position != agreed
+                        ):
                             best_reply = None  # the window has moved, so these chunks must be read again
                             break
                     best_reply = reply
@@ -70,24 +80,28 @@ class LogReader:
                     best_reply = best_reply or reply
             if best_reply is not None:
                 return best_reply
-            await asyncio.sleep(limits.RETRY_SECONDS)
+            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
-    async def _committed(self, after: Bookmark, reply: m.Chunks, agreed: Bookmark) -> m.Chunks:
-        """Return the reply with only its committed chunks. For `agreed`, see `Leader.has_committed`."""
+    async def _keep_committed_chunks(self, after: Bookmark, reply: m.Chunks, agreed: Bookmark) -> m.Chunks:
+        """Return the reply with only its committed chunks. For `agreed`, see `Leader.is_position_committed`."""
         chunks = await asyncio.to_thread(parse_chunks_metadata, after, reply.chunks)
-        leader = self._core.leader
+        leader = self._primary_core.leader
         assert leader is not None, "only a leader reads the log"
-        count = sum(1 for _ in takewhile(lambda chunk: leader.has_committed(chunk.position, agreed), chunks))
+        count = sum(
+            1 for _ in takewhile(lambda chunk: leader.is_position_committed(chunk.position, agreed), chunks)
+        )
         return msgspec.structs.replace(reply, chunks=reply.chunks[:count])
 
     async def _read_from_follower(self, member: Member, after: Bookmark) -> Payload | None:
-        connection = self._link(member).connection
+        connection = self._get_follower_link(member).connection
         if connection is None:
-            self._link(member).request_connection()
+            self._get_follower_link(member).request_connection()
             return None
-        request = m.ReadChunks(self._core.database, member.incarnation, after, limits.READ_BYTES)
+        request = m.ReadChunks(
+            self._primary_core.database_id, member.incarnation, after, limits.FOLLOWER_LOG_READ_BYTES
+        )
         try:
-            reply = await connection.call(request, limits.LOG_READ_SECONDS)
+            reply = await connection.call(request, limits.LOG_READ_TIMEOUT_SECONDS)
         except (Unreachable, NoReply):
             self._unresponsive_followers.add(member)
             return None

@@ -18,15 +18,15 @@ from raylite.actors.core.primary import PrimaryPhase
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.actors import Registrar
+from raylite.actors.ports.actors import InternalRegistryMethods
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, NotPrimary, Unreachable
 from raylite.policies.quorum import Member, Members
 
-_NO_SPARE_MESSAGE: Final = "no spare follower is available"
-_SPARE_ADVICE: Final = (
+_NO_SPARE_FOLLOWER_MESSAGE: Final = "no spare follower is available"
+_NO_SPARE_FOLLOWER_ADVICE: Final = (
     "A spare must respond, have free disk space and accept this database's log. "
     "Check the other followers with `raylite status`, or add a node"
 )
@@ -35,18 +35,21 @@ _SPARE_ADVICE: Final = (
 class _MembershipReviewTimer:
     """Sets the intervals at which a background task checks for followers to rejoin or replace.
 
-    On a hosted primary, which runs no timers while idle, the task also waits for the event `review_requested`.
+    On a hosted primary, which runs no timers while idle, the task also waits for the event `review_requested_event`.
     """
 
     def __init__(self, replicator: Replicator) -> None:
-        self._is_on_demand, self.review_requested = replicator.core.on_demand, asyncio.Event()
-        replicator.membership_review_events.append(self.review_requested)
+        self._waits_for_review_request, self.review_requested_event = (
+            replicator.core.has_on_demand_heartbeats,
+            asyncio.Event(),
+        )
+        replicator.membership_review_events.append(self.review_requested_event)
 
-    async def next(self) -> None:
-        if self._is_on_demand:
-            await self.review_requested.wait()
-        await asyncio.sleep(limits.REJOIN_SECONDS / 4)
-        self.review_requested.clear()
+    async def wait_for_next_review(self) -> None:
+        if self._waits_for_review_request:
+            await self.review_requested_event.wait()
+        await asyncio.sleep(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 4)
+        self.review_requested_event.clear()
 
 
 class FollowerReplacer:
@@ -61,25 +64,25 @@ class FollowerReplacer:
     def __init__(
         self,
         replicator: Replicator,
-        registrar: Registrar,
-        send_request: SendRequest,
+        registrar: InternalRegistryMethods,
+        send_request: RequestSender,
         registered: Members | None = None,
     ) -> None:
-        self._replicator, self._registrar, self._send_request = replicator, registrar, send_request
+        self._replicator, self._registry_client, self._send_request = replicator, registrar, send_request
         self._requested_replacements: dict[str, str] = {}
         self._excluded_followers: set[str] = set()
-        self._registered_members = registered
+        self._members_in_registry = registered
         self._review_timer = _MembershipReviewTimer(replicator)
         self.problem = ""
 
     async def run(self) -> None:
         """Periodically replace followers that are dead or that an operator has named, until cancelled."""
         while True:
-            if self._requested_replacements or self._registered_members != self._replicator.core.members:
-                self._review_timer.review_requested.set()
-            await self._review_timer.next()
+            if self._requested_replacements or self._members_in_registry != self._replicator.core.members:
+                self._review_timer.review_requested_event.set()
+            await self._review_timer.wait_for_next_review()
             leader = self._replicator.core.leader
-            if leader is not None and not leader.members.following:
+            if leader is not None and not leader.members.incoming:
                 await self._review_membership(leader)
 
     async def replace(self, follower: str, other: str) -> str:
@@ -103,17 +106,17 @@ class FollowerReplacer:
                 f"Choose another replacement, because {other} is already a follower of this database.",
             )
         self._requested_replacements[follower], self.problem = other, ""
-        self._review_timer.review_requested.set()
+        self._review_timer.review_requested_event.set()
         try:
-            async with asyncio.timeout(limits.FOLLOWER_REPLACEMENT_SECONDS):
+            async with asyncio.timeout(limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS):
                 while follower in self._follower_names():
                     if self.problem:
                         raise self._replacement_error(follower)
-                    await asyncio.sleep(limits.REJOIN_SECONDS / 20)
+                    await asyncio.sleep(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 20)
         except TimeoutError:
             raise Unreachable(
                 f"the replacement of {follower} is not finished",
-                f"the new follower did not catch up within {limits.FOLLOWER_REPLACEMENT_SECONDS:g} s",
+                f"the new follower did not catch up within {limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS:g} s",
                 "The replacement may still complete. Check `raylite status` before you try again.",
             ) from None
         finally:
@@ -124,7 +127,7 @@ class FollowerReplacer:
         """Return the `Unreachable` error that says why this follower cannot be replaced."""
         what = f"cannot replace {follower}"
         if self.problem == _format_no_spare_problem(follower):
-            return Unreachable(what, _NO_SPARE_MESSAGE, f"{_SPARE_ADVICE}.")
+            return Unreachable(what, _NO_SPARE_FOLLOWER_MESSAGE, f"{_NO_SPARE_FOLLOWER_ADVICE}.")
         return Unreachable(what, self.problem)
 
     def _follower_names(self) -> set[str]:
@@ -135,14 +138,16 @@ class FollowerReplacer:
 
     async def _review_membership(self, leader: Leader) -> None:
         try:
-            if self._registered_members != leader.members:
+            if self._members_in_registry != leader.members:
                 members = leader.members
-                await self._registrar.record_members(leader.database, members)
-                self._registered_members = members
+                await self._registry_client.record_members(leader.database, members)
+                self._members_in_registry = members
             outgoing, now = self._member_to_replace(leader), boottime()
-            if outgoing is None and leader.pending_replacement is not None:
-                former, newcomer = leader.pending_replacement
-                if leader.is_progressing(former, now) and not leader.is_progressing(newcomer, now):
+            if outgoing is None and leader.pending_member_replacement is not None:
+                former, newcomer = leader.pending_member_replacement
+                if leader.is_new_follower_progressing(former, now) and not leader.is_new_follower_progressing(
+                    newcomer, now
+                ):
                     self._replicator.abandon_membership_change()
             self.problem = await self._start_replacement(leader, outgoing) if outgoing else ""
         except Error as error:
@@ -158,7 +163,7 @@ class FollowerReplacer:
         def silence(member: Member) -> float:
             # Replacing a follower with a conflicting log would end the report of data loss.
             peer = leader.peers[follower_peer_id(member)]
-            return 0.0 if peer.conflict else peer.silence(now)
+            return 0.0 if peer.conflicting_commit_position else peer.silent_seconds(now)
 
         longest = max(current, key=silence)
         return longest if silence(longest) >= limits.FOLLOWER_GONE_SECONDS else None
@@ -166,10 +171,10 @@ class FollowerReplacer:
     async def _start_replacement(self, leader: Leader, outgoing: Member) -> str:
         """Start to replace a follower, unless a new follower is catching up. Return why that cannot start, or ""."""
         wanted = self._requested_replacements.get(outgoing.follower, "")
-        if leader.pending_replacement is not None:
-            former, newcomer = leader.pending_replacement
+        if leader.pending_member_replacement is not None:
+            former, newcomer = leader.pending_member_replacement
             is_another = former == outgoing and wanted not in ("", newcomer.follower)
-            if leader.is_progressing(newcomer, boottime()) and not is_another:
+            if leader.is_new_follower_progressing(newcomer, boottime()) and not is_another:
                 return ""
             self._excluded_followers.add(newcomer.follower)
         name = wanted or await self._choose_substitute(leader, outgoing)
@@ -186,7 +191,7 @@ class FollowerReplacer:
 
     async def _choose_substitute(self, leader: Leader, outgoing: Member) -> str:
         stay = [one.follower for one in leader.members.current if one != outgoing]
-        response = await self._registrar.substitute(
+        response = await self._registry_client.choose_replacement_follower(
             leader.database, stay, (outgoing.follower, *self._excluded_followers)
         )
         if not response:
@@ -194,7 +199,7 @@ class FollowerReplacer:
         return response
 
 
-SendRequest = Callable[[str, Payload], Awaitable[Payload | None]]
+RequestSender = Callable[[str, Payload], Awaitable[Payload | None]]
 """Sends one request to the named actor and returns its response. Raises an `Error`."""
 
 
@@ -204,35 +209,37 @@ class MemberDiscovery:
     Followers may have rejoined or been replaced since the registry recorded them. The newest log decides.
     """
 
-    def __init__(self, takeover: Takeover, registrar: Registrar, send_request: SendRequest) -> None:
-        self._takeover, self._registrar, self._send_request = takeover, registrar, send_request
+    def __init__(
+        self, takeover: Takeover, registrar: InternalRegistryMethods, send_request: RequestSender
+    ) -> None:
+        self._takeover, self._registry_client, self._send_request = takeover, registrar, send_request
 
     async def run(self) -> None:
         """Inspect the followers periodically, until a quorum has accepted the primary."""
         while not self._has_takeover_succeeded():
-            await asyncio.sleep(limits.MEMBER_LOOKUP_SECONDS)
+            await asyncio.sleep(limits.MEMBER_LOOKUP_DELAY_SECONDS)
             if self._has_takeover_succeeded():
                 return
-            inspections = (self._inspect(one) for one in sorted(await self._follower_names()))
+            inspections = (self._fetch_log_status(one) for one in sorted(await self._follower_names()))
             holdings = [one for one in await asyncio.gather(*inspections) if one is not None]
             if holdings:
                 newest = max(holdings, key=lambda one: (one.tail.epoch, one.tail.sequence))
                 self._takeover.update_members(newest.members)
 
     def _has_takeover_succeeded(self) -> bool:
-        return self._takeover.adopted is not None
+        return self._takeover.adopted_log is not None
 
     async def _follower_names(self) -> set[str]:
         known: tuple[Member, ...] = self._takeover.members.all_members
         with contextlib.suppress(Error, TimeoutError):
-            async with asyncio.timeout(limits.MEMBER_LOOKUP_SECONDS):
-                registered = await self._registrar.members_of(self._takeover.database)
+            async with asyncio.timeout(limits.MEMBER_LOOKUP_DELAY_SECONDS):
+                registered = await self._registry_client.members_of(self._takeover.database)
                 known += registered.all_members if registered else ()
         return {one.follower for one in known}
 
-    async def _inspect(self, follower: str) -> m.LogStatus | None:
+    async def _fetch_log_status(self, follower: str) -> m.LogStatus | None:
         with contextlib.suppress(Error, TimeoutError):
-            async with asyncio.timeout(limits.MEMBER_LOOKUP_SECONDS):
+            async with asyncio.timeout(limits.MEMBER_LOOKUP_DELAY_SECONDS):
                 response = await self._send_request(follower, m.InspectLog(self._takeover.database))
                 return response if isinstance(response, m.LogStatus) else None
         return None
@@ -253,12 +260,12 @@ class FollowerRejoiner:
     async def run(self) -> None:
         """Periodically rejoin a follower that has lost its log, until cancelled."""
         while True:
-            await self._review_timer.next()
+            await self._review_timer.wait_for_next_review()
             leader = self._replicator.core.leader
-            if leader is not None and not leader.members.following:
+            if leader is not None and not leader.members.incoming:
                 lost = self._member_to_rejoin(leader)
-                in_progress = leader.pending_replacement and leader.is_progressing(
-                    leader.pending_replacement[1], boottime()
+                in_progress = leader.pending_member_replacement and leader.is_new_follower_progressing(
+                    leader.pending_member_replacement[1], boottime()
                 )
                 if lost is not None and not in_progress:
                     await self._rejoin_member(leader, lost)
@@ -266,14 +273,16 @@ class FollowerRejoiner:
     def _member_to_rejoin(self, leader: Leader) -> Member | None:
         """Return the member that has been without a log for the longest time.
 
-        Return None until `REJOIN_SECONDS` have passed, because the follower may only be starting.
+        Return None until `FOLLOWER_REJOIN_DELAY_SECONDS` have passed, because the follower may only be starting.
         """
         now = boottime()
         refusing = [one for one in leader.members.current if leader.peers[follower_peer_id(one)].has_no_log]
         self._log_missing_since = {one: self._log_missing_since.get(one, now) for one in refusing}
         longest = min(self._log_missing_since, key=self._log_missing_since.__getitem__, default=None)
         return (
-            longest if longest and now - self._log_missing_since[longest] >= limits.REJOIN_SECONDS else None
+            longest
+            if longest and now - self._log_missing_since[longest] >= limits.FOLLOWER_REJOIN_DELAY_SECONDS
+            else None
         )
 
     async def _rejoin_member(self, leader: Leader, lost: Member) -> None:
@@ -286,4 +295,4 @@ class FollowerRejoiner:
 
 
 def _format_no_spare_problem(follower: str) -> str:
-    return f"{_NO_SPARE_MESSAGE} to replace {follower}. {_SPARE_ADVICE}"
+    return f"{_NO_SPARE_FOLLOWER_MESSAGE} to replace {follower}. {_NO_SPARE_FOLLOWER_ADVICE}"

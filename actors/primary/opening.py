@@ -11,7 +11,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.file import JobResult
-from raylite.actors.writer.jobs import FileJob
+from raylite.actors.writer.jobs import InternalWriteJob
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, NotPrimary, StorageFull, Unreachable
@@ -29,39 +29,39 @@ class StartupGate:
         epoch: Returns the primary's epoch, or 0 before it has one.
 
     Attributes:
-        problem: Why the last attempt to open the database failed, or None.
+        open_error: Why the last attempt to open the database failed, or None.
     """
 
     def __init__(self, database: str, database_id: str, epoch: Callable[[], int]) -> None:
-        self._database, self._database_id, self._get_epoch = database, database_id, epoch
-        self._wait_ended = asyncio.Event()
+        self._database_name, self._database_id, self._get_epoch = database, database_id, epoch
+        self._startup_ended_event = asyncio.Event()
         self._dispatcher: QueryDispatcher | None = None
-        self._drained_until = 0.0
-        self.problem: StorageFull | Unreachable | None = None
+        self._rejects_queries_until = 0.0
+        self.open_error: StorageFull | Unreachable | None = None
 
-    def failed(self, problem: StorageFull | Unreachable) -> None:
+    def on_open_failed(self, problem: StorageFull | Unreachable) -> None:
         """Record why the database cannot be opened for now. The primary tries again."""
-        self.problem = problem
-        self._wait_ended.set()
+        self.open_error = problem
+        self._startup_ended_event.set()
 
     def on_opened(self, dispatcher: QueryDispatcher) -> None:
         """Route requests to the dispatcher from now on."""
-        self.problem, self._dispatcher = None, dispatcher
-        dispatcher.drained_until = self._drained_until
-        self._wait_ended.set()
+        self.open_error, self._dispatcher = None, dispatcher
+        dispatcher.rejects_queries_until = self._rejects_queries_until
+        self._startup_ended_event.set()
 
     def close(self) -> None:
         """Reject all requests from now on, because the primary is fenced or is stopping."""
         self._dispatcher = None
-        self._wait_ended.set()
+        self._startup_ended_event.set()
 
-    async def wait(self, seconds: float = limits.START_SECONDS) -> None:
+    async def wait_until_open(self, seconds: float = limits.ACTOR_START_TIMEOUT_SECONDS) -> None:
         """Wait for up to `seconds` while the primary is opening, which saves the client a retry."""
-        if self._wait_ended.is_set():
+        if self._startup_ended_event.is_set():
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._wait_ended.wait()
+                await self._startup_ended_event.wait()
 
     async def drain(self, seconds: float, force: bool) -> bool:
         """Reject new queries, and return whether the running queries ended in time. See `QueryDispatcher.drain`.
@@ -70,7 +70,7 @@ class StartupGate:
         """
         if self._dispatcher is not None:
             return await self._dispatcher.drain(seconds, force)
-        self._drained_until = boottime() + limits.QUIESCED_RESTART_SECONDS
+        self._rejects_queries_until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS
         return True
 
     def submit(
@@ -79,22 +79,22 @@ class StartupGate:
         """Submit a query to the dispatcher. Raises as `_require_dispatcher` and `QueryDispatcher.submit` do."""
         return self._require_dispatcher(query.database).submit(query, waited, caller)
 
-    async def run(self, database_id: str, job: FileJob) -> tuple[JobResult, Bookmark]:
+    async def run(self, database_id: str, job: InternalWriteJob) -> tuple[JobResult, Bookmark]:
         """Run a job through the dispatcher. Raises as `_require_dispatcher` and `QueryDispatcher.run` do."""
         return await self._require_dispatcher(database_id).run(job)
 
-    def count_as_query(self, database: str, bookmark: str) -> AbstractContextManager[None]:
+    def track_as_query_in_flight(self, database: str, bookmark: str) -> AbstractContextManager[None]:
         """Return a context manager that counts its block as a query in flight.
 
-        Raises as `_require_dispatcher` and `QueryDispatcher.count_as_query` do.
+        Raises as `_require_dispatcher` and `QueryDispatcher.track_as_query_in_flight` do.
         """
-        return self._require_dispatcher(database).count_as_query(bookmark)
+        return self._require_dispatcher(database).track_as_query_in_flight(bookmark)
 
     @contextlib.asynccontextmanager
-    async def count_as_query_once_open(self, database_id: str) -> AsyncGenerator[None]:
+    async def track_as_query_once_open(self, database_id: str) -> AsyncGenerator[None]:
         """Wait while the primary is opening, then count the block as a query in flight."""
-        await self.wait(limits.PRIMARY_OPEN_WAIT_SECONDS)
-        with self.count_as_query(database_id, ""):
+        await self.wait_until_open(limits.PRIMARY_OPEN_WAIT_SECONDS)
+        with self.track_as_query_in_flight(database_id, ""):
             yield
 
     def report_corruption(self, error: Corrupt) -> None:
@@ -106,8 +106,8 @@ class StartupGate:
 
         Raises the error of the last failed attempt to open the database, or else `NotPrimary` if it is not open.
         """
-        if self.problem is not None:
-            raise self.problem
+        if self.open_error is not None:
+            raise self.open_error
         if self._dispatcher is None or database != self._database_id:
-            raise NotPrimary(self._database, self._get_epoch())
+            raise NotPrimary(self._database_name, self._get_epoch())
         return self._dispatcher

@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from raylite.actors.core.chunk import describe
+from raylite.actors.core.chunk import parse_chunk_metadata
 from raylite.actors.core.entry_writer import NewChunk, WalChunk
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.window import ChunkWindow
@@ -20,7 +20,7 @@ _chunk_read_executor = DaemonExecutor(2, "chunks")
 
 Heartbeats queue behind these reads, so no file copy or export may use the threads.
 """
-Send = Callable[[SendAppend, list[bytes]], None]
+AppendSender = Callable[[SendAppend, list[bytes]], None]
 OnChunksMissing = Callable[[str, int], None]
 
 
@@ -30,58 +30,71 @@ class PeerOutbox:
     Chunks that are not in memory are read off the event loop. `window` is the leader's, and holds only `NewChunk`s.
     """
 
-    def __init__(self, window: ChunkWindow, send: Send, missing: OnChunksMissing, spawn: SpawnTask) -> None:
-        self._window, self._send, self._missing, self._spawn = window, send, missing, spawn
-        self._waiting: deque[SendAppend] = deque()
-        self._is_draining = False
+    def __init__(
+        self, window: ChunkWindow, send: AppendSender, missing: OnChunksMissing, spawn: SpawnTask
+    ) -> None:
+        self._chunk_window, self._send_append, self._on_chunks_missing, self._spawn_task = (
+            window,
+            send,
+            missing,
+            spawn,
+        )
+        self._queued_appends: deque[SendAppend] = deque()
+        self._is_sending_queued_appends = False
 
     def send_or_queue(self, ship: SendAppend) -> None:
         """Send an append message now, or queue it if its chunks must be read from disk or other messages wait."""
-        if not self._waiting and (ship.first >= self._window.first or ship.first == ship.end):
-            made = self._window.run(ship.first, ship.end)
+        if not self._queued_appends and (
+            ship.first_ordinal >= self._chunk_window.first_ordinal or ship.first_ordinal == ship.end_ordinal
+        ):
+            made = self._chunk_window.run(ship.first_ordinal, ship.end_ordinal)
             chunks = [
-                one.source for one in made if isinstance(one, NewChunk) and isinstance(one.source, bytes)
+                one.data_source
+                for one in made
+                if isinstance(one, NewChunk) and isinstance(one.data_source, bytes)
             ]
             if len(chunks) == len(made):
-                self._send(ship, chunks)
+                self._send_append(ship, chunks)
                 return
-        self._waiting.append(ship)
-        if not self._is_draining:
-            self._is_draining = True
-            self._spawn(self._drain())
+        self._queued_appends.append(ship)
+        if not self._is_sending_queued_appends:
+            self._is_sending_queued_appends = True
+            self._spawn_task(self._send_queued_appends())
 
     def clear(self) -> None:
         """Drop the queued messages, because the connection was lost or the peer continues from another position."""
-        self._waiting.clear()
+        self._queued_appends.clear()
 
-    async def _drain(self) -> None:
-        while self._waiting:
-            ship = self._waiting[0]
-            chunks = await self._load(ship)
-            if not self._waiting or self._waiting[0] is not ship:
+    async def _send_queued_appends(self) -> None:
+        while self._queued_appends:
+            ship = self._queued_appends[0]
+            chunks = await self._load_chunks(ship)
+            if not self._queued_appends or self._queued_appends[0] is not ship:
                 continue
             if chunks is None:
                 self.clear()
-                self._missing(ship.peer, ship.first)
+                self._on_chunks_missing(ship.peer, ship.first_ordinal)
             else:
-                self._waiting.popleft()
-                self._send(ship, chunks)
-        self._is_draining = False
+                self._queued_appends.popleft()
+                self._send_append(ship, chunks)
+        self._is_sending_queued_appends = False
 
-    async def _load(self, ship: SendAppend) -> list[bytes] | None:
+    async def _load_chunks(self, ship: SendAppend) -> list[bytes] | None:
         """Load the message's chunks. Return None if a chunk has left the replication window or its WAL restarted."""
         chunks: list[bytes] = []
-        for ordinal in range(ship.first, ship.end):
-            if ordinal < self._window.first:
+        for ordinal in range(ship.first_ordinal, ship.end_ordinal):
+            if ordinal < self._chunk_window.first_ordinal:
                 return None
-            made, before = self._window.chunk(ordinal), self._window.position(ordinal)
+            made, before = self._chunk_window.chunk_at(ordinal), self._chunk_window.position_before(ordinal)
             assert isinstance(made, NewChunk), "the window holds only this primary's chunks"
-            source = made.source
+            source = made.data_source
             if isinstance(source, WalChunk):
                 try:
-                    loading = asyncio.get_running_loop().run_in_executor(_chunk_read_executor, source.load)
-                    source = await threads.join(loading)  # it borrows the WAL's descriptor
-                    if describe(before, source).position != made.position:
+                    loading = asyncio.get_running_loop().run_in_executor(
+                        _chunk_read_executor, source.read_and_encode
+                    )
+                    source = await threads.await_thread_result(loading)  # it borrows the WAL's descriptor
+                    if parse_chunk_metadata(before, source).position != made.position:
                         return None
                 except Corrupt:
                     return None

@@ -11,29 +11,29 @@ from functools import partial
 
 import msgspec
 
-from raylite.actors.cold.access import describe_problem
+from raylite.actors.cold.access import describe_error_for_status
 from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import AdoptedLog
-from raylite.actors.features.calls.jobs import PrimaryCalls
+from raylite.actors.features.calls.jobs import CallJobFactory
 from raylite.actors.features.calls.run import CallContext
 from raylite.actors.features.extensions import READER_EXTENSIONS, WRITER_EXTENSIONS
-from raylite.actors.features.files.imports import PrimaryTransfers
-from raylite.actors.features.live.watchers import LongPolls
+from raylite.actors.features.files.imports import PrimaryTransferHandler
+from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.features.vectors.indexing import VectorIndexScheduler
 from raylite.actors.hosting import ProcessContext
 from raylite.actors.platform.machine import boottime, token_hex, wall_seconds, wall_us
 from raylite.actors.platform.shutdown import SharedShutdown
-from raylite.actors.ports.actors import Registrar
+from raylite.actors.ports.actors import InternalRegistryMethods
 from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.hibernation import (
-    RestartTimer,
-    checkpoint,
+    QuiescedPrimaryRestartTimer,
+    checkpoint_before_hibernation,
     request_hibernation,
     upload_and_check_idle,
 )
@@ -43,15 +43,15 @@ from raylite.actors.primary.replay import ArchiveReplay, recover_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.primary.resolution import ConflictResolver
 from raylite.actors.primary.restore_check import RestoreCheck
-from raylite.actors.primary.startup import create_core, open_file
+from raylite.actors.primary.startup import create_primary_core, recover_and_open_file
 from raylite.actors.primary.status import primary_status
 from raylite.actors.primary.time_travel import TimeTravel
-from raylite.actors.scheduler.cursors import Cursors
+from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, DeferredReply
@@ -73,11 +73,11 @@ from raylite.policies.features.calls import Call
 from raylite.policies.features.transfer import TransferRequest
 from raylite.policies.query import Answer, Failure, Query, Watch
 from raylite.policies.quorum import Members
-from raylite.policies.status import ActorStatus, FileCheck, Restored, TimeSpan, Verified
+from raylite.policies.status import ActorStatus, DatabaseFileCheck, Restored, TimeSpan, Verified
 from raylite.policies.system import PrimaryConfig, Settings, primary_name, primary_or_replica_directory
 
 
-class Primary(Service):
+class Primary(ActorService):
     """One database's primary for one epoch, from its start until it is fenced or stopped."""
 
     def __init__(
@@ -88,40 +88,47 @@ class Primary(Service):
         hosting: ProcessContext | None = None,
     ) -> None:
         self.config = config
-        self.hosting = hosting or ProcessContext.dedicated(
+        self.process_context = hosting or ProcessContext.for_dedicated_actor(
             config.database, settings.config, surroundings.crash
         )
         super().__init__(
-            self._actor_name(), config.region, settings, surroundings, primary=True, host=self.hosting.host
+            self._actor_name(),
+            config.region,
+            settings,
+            surroundings,
+            primary=True,
+            host=self.process_context.host,
         )
-        self._chunk_handoff = ChunkHandoff(self._replicate)
-        self._workers = DatabaseWorkers(config.database, surroundings.crash, self.hosting.resources)
+        self._chunk_handoff = ChunkHandoff(self._replicate_chunks)
+        self._workers = DatabaseWorkers(
+            config.database, surroundings.crash, self.process_context.sql_resources
+        )
         self._directory: DatabaseDirectory | None = None
         self.replicator: Replicator | None = None
         self._entry_writer: EntryWriter | None = None
-        self._file: PrimaryFile | None = None
+        self._primary_file: PrimaryFile | None = None
         self.archive_manager: ArchiveManager | None = None
         self._dispatcher: QueryDispatcher | None = None
         self._accepts_queries = False
-        self._transfer_handler: PrimaryTransfers | None = None
-        self._function_calls: PrimaryCalls | None = None
-        self._cursors: Cursors | None = None
+        self._transfer_handler: PrimaryTransferHandler | None = None
+        self._function_call_handler: CallJobFactory | None = None
+        self._cursors: CursorManager | None = None
         self._follower_replacer: FollowerReplacer | None = None
         self._restore_check: RestoreCheck | None = None
-        self.watchers: LongPolls | None = None
+        self.watchers: LongPollServer | None = None
         self.idleness = IdleTimer()
         self._opened_at, self._corruption_problem = 0.0, ""
-        self._replaces_corrupt_file = False
-        self._restart, self._shutdown = RestartTimer(self), SharedShutdown()
-        self._generation: DatabaseGeneration | None = None
+        self._was_file_rebuilt_after_corruption = False
+        self._restart_timer, self._shared_shutdown = QuiescedPrimaryRestartTimer(self), SharedShutdown()
+        self._file_generation: DatabaseFileGeneration | None = None
         self._startup_gate = StartupGate(config.database, config.database_id, self._current_epoch)
-        self.past = TimeTravel(
+        self.time_travel = TimeTravel(
             config.database,
             config.database_id,
             self._startup_gate,
             cold=bool(settings.cold),
             archive=lambda: self.archive_manager,
-            primary_directory=lambda database_id: self.path(
+            primary_directory=lambda database_id: self.data_subdirectory(
                 primary_or_replica_directory(database_id, "primary")
             ),
             spawn=self.spawn,
@@ -133,14 +140,14 @@ class Primary(Service):
 
     # Requests
 
-    def handle(
+    def handle_request(
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
         """Handle a request from a client or replica. Raises `NotPrimary` if the request has another database id."""
         match payload:
             case Query():
                 if payload.watch is not None:
-                    return self._watch(payload, payload.watch)
+                    return self._submit_live_query(payload, payload.watch)
                 is_usual = payload.database == self.config.database_id and not payload.at
                 if self._dispatcher and self._accepts_queries and is_usual:
                     if not self.is_guest:
@@ -152,36 +159,40 @@ class Primary(Service):
             case m.Follow(database=self.config.database_id) if (
                 connection is not None and self.replicator is not None
             ):
-                self.replicator.follow(connection, payload)
+                self.replicator.start_replica_stream(connection, payload)
                 return None
             case m.ReadChunks(database=self.config.database_id):
                 return self._check_replica_position(payload.after)
             case _ if isinstance(payload, CursorRequest):
                 if self._cursors is None:
                     raise NotPrimary(self.config.database, self._current_epoch())
-                self.idleness.end()
-                return self._cursors.handle(payload)
+                self.idleness.reset()
+                return self._cursors.handle_request(payload)
             case _ if isinstance(payload, TransferRequest) and self._transfer_handler is not None:
-                self.idleness.end()
-                return self._transfer_handler.answer(payload, connection)
+                self.idleness.reset()
+                return self._transfer_handler.handle_request(payload, connection)
             case _:
                 raise NotPrimary(self.config.database, self._current_epoch())
 
-    def _watch(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
+    def _submit_live_query(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
         if query.database != self.config.database_id:
             raise NotPrimary(self.config.database, self._current_epoch())
-        self.idleness.end()
+        self.idleness.reset()
         if self.watchers is None:
-            self.watchers = LongPolls(
-                self, self.hosting.watch_budget, self._get_log_progress, self.idleness, primary=True
+            self.watchers = LongPollServer(
+                self,
+                self.process_context.live_query_budget,
+                self._get_log_progress,
+                self.idleness,
+                primary=True,
             )
         return self.watchers.submit(query, watch)
 
     def _get_log_progress(self) -> tuple[Bookmark, LogHistory]:
         """Return the commit index and the log's history for live queries, or raise if the primary is not open."""
-        position, history = self.position, self.replicator.core.history if self.replicator else None
+        position, history = self.position, self.replicator.core.log_history if self.replicator else None
         if not self._accepts_queries or position is None or history is None:
-            raise self._startup_gate.problem or NotPrimary(self.config.database, self._current_epoch())
+            raise self._startup_gate.open_error or NotPrimary(self.config.database, self._current_epoch())
         return position, history
 
     def _submit_hosted_query(
@@ -190,7 +201,7 @@ class Primary(Service):
         """Submit a query on a hosted primary. For a read, renew the lease while the read runs."""
         assert self.replicator is not None, "the dispatcher is created after the replicator"
         if query.only_reads or query.expect_read:
-            self.replicator.renew()
+            self.replicator.renew_lease()
         try:
             return dispatcher.submit(query, caller=caller)
         except (NoQuorum, NotPrimary):
@@ -198,24 +209,26 @@ class Primary(Service):
             raise
 
     async def up(self) -> None:
-        """Return once the database is open, an attempt to open it has failed, or `START_SECONDS` have passed."""
-        await self._startup_gate.wait()
+        """Return once the database is open, an attempt to open it has failed, or `ACTOR_START_TIMEOUT_SECONDS` have
+        passed.
+        """
+        await self._startup_gate.wait_until_open()
 
-    async def check(self) -> FileCheck:
+    async def check(self) -> DatabaseFileCheck:
         """Check the database file's integrity on the writer's thread. Raises `NotPrimary` until the file is open."""
-        if self._file is None or self._dispatcher is None:
+        if self._primary_file is None or self._dispatcher is None:
             raise NotPrimary(self.config.database, 0)
         return await self._dispatcher.writer.run_maintenance(
-            partial(self._file.check, self.name, self.region)
+            partial(self._primary_file.check_integrity, self.name, self.region)
         )
 
-    def under_way(self) -> Collection[tuple[Query, float]]:
+    def queries_in_progress(self) -> Collection[tuple[Query, float]]:
         """Return the queries in progress, idle transactions and running cursors, each with its start time."""
         in_flight = self._dispatcher.queries_in_flight if self._dispatcher else ()
         return (
-            *self.idleness.queries.values(),
+            *self.idleness.queries_in_progress.values(),
             *in_flight,
-            *(self._cursors.running if self._cursors else ()),
+            *(self._cursors.running_queries if self._cursors else ()),
         )
 
     async def cancel(self, number: int) -> None:
@@ -226,41 +239,45 @@ class Primary(Service):
 
     async def status(self) -> ActorStatus:
         """Return the primary's state and problems."""
-        full = self._dispatcher.checkpointer.full if self._dispatcher else self._startup_gate.problem
+        full = (
+            self._dispatcher.checkpointer.disk_full_error
+            if self._dispatcher
+            else self._startup_gate.open_error
+        )
         found = primary_status(
             self.name,
             self.region,
             self.replicator.core if self.replicator else None,
-            self._file.wal_bytes if self._file else 0,
-            self.archive_manager.state() if self.archive_manager else None,
-            self._restore_check.age_seconds if self._restore_check else None,
+            self._primary_file.wal_bytes if self._primary_file else 0,
+            self.archive_manager.snapshot_state() if self.archive_manager else None,
+            self._restore_check.seconds_since_last_check if self._restore_check else None,
             [
-                *self.port_problems(),
-                describe_problem(full) if full else "",
+                *self.listen_port_errors(),
+                describe_error_for_status(full) if full else "",
                 self._corruption_problem,
                 self._follower_replacer.problem if self._follower_replacer else "",
                 self._restore_check.problem if self._restore_check else "",
             ],
-            self.idleness.seconds,
-            self.responder.work,
+            self.idleness.idle_seconds,
+            self.query_responder.query_totals,
         )
-        size = self._file.engine.cached_size_bytes if self._file else 0
-        return msgspec.structs.replace(found, database_bytes=size, under_way=len(self.under_way()))
+        size = self._primary_file.engine.cached_size_bytes if self._primary_file else 0
+        return msgspec.structs.replace(found, database_bytes=size, under_way=len(self.queries_in_progress()))
 
     async def _submit_when_open(self, query: Query, caller: Connection | None = None) -> Answer | Failure:
         """Respond to a time-travel query, or to a query that arrived before the primary was open."""
         began = boottime()
-        with self.idleness.ended(query):
-            await self._startup_gate.wait(min(query.seconds, limits.PRIMARY_OPEN_WAIT_SECONDS))
+        with self.idleness.track_query(query):
+            await self._startup_gate.wait_until_open(min(query.seconds, limits.PRIMARY_OPEN_WAIT_SECONDS))
             if query.at:
                 if self.replicator is not None:
-                    self.replicator.renew()
-                execution, goal = await self.past.read(
+                    self.replicator.renew_lease()
+                execution, goal = await self.time_travel.query_past_state(
                     query, self._cursors.prepare(query) if self._cursors else None
                 )
-                return self.responder.answer(query, execution, goal, began)
-        if self._startup_gate.problem is not None:
-            return self.responder.fail(self._startup_gate.problem)
+                return self.query_responder.build_response(query, execution, goal, began)
+        if self._startup_gate.open_error is not None:
+            return self.query_responder.build_failure_response(self._startup_gate.open_error)
         return await self._startup_gate.submit(query, boottime() - began, caller)
 
     async def _check_replica_position(self, position: Bookmark) -> m.Chunks | m.PositionNotFound | None:
@@ -272,19 +289,19 @@ class Primary(Service):
             raise NotPrimary(self.config.database, self._current_epoch())
         return (
             None
-            if await CommittedLog(self.replicator).has(position)
-            else await self.replicator.read(position)
+            if await CommittedLog(self.replicator).contains_position(position)
+            else await self.replicator.read_log(position)
         )
 
-    def registrar(self) -> Registrar:
+    def registrar(self) -> InternalRegistryMethods:
         """Return the client of the registry. The catalogue's primary overrides this, because it is the registry."""
-        return self.surroundings.peers.registrar()
+        return self.environment.peers.internal_registry_proxy()
 
     # Inspection and repair, for the registry and for operators
 
     async def replace_follower(self, follower: str, other: str = "") -> str:
         """Replace a follower, and return the name of the new one. See `FollowerReplacer.replace`."""
-        await self._startup_gate.wait()
+        await self._startup_gate.wait_until_open()
         if self._follower_replacer is None:
             raise NotPrimary(self.config.database, 0)
         return await self._follower_replacer.replace(follower, other)
@@ -311,13 +328,13 @@ class Primary(Service):
         """
         if not self.settings.cold:
             return
-        await self._startup_gate.wait()
+        await self._startup_gate.wait_until_open()
         leader = self._leader_state()
         if leader is None or self.archive_manager is None:
-            raise self._startup_gate.problem or NotPrimary(self.config.database, self._current_epoch())
-        await self.archive_manager.flush(leader.committed)
+            raise self._startup_gate.open_error or NotPrimary(self.config.database, self._current_epoch())
+        await self.archive_manager.flush(leader.commit_position)
 
-    async def resolve_followers(self, others: Sequence[str]) -> list[str]:
+    async def resolve_follower_conflicts(self, others: Sequence[str]) -> list[str]:
         """Accept the loss of committed entries that this primary's log lacks, and reset conflicting followers.
 
         Return messages that say what was done. See `ConflictResolver`.
@@ -327,10 +344,10 @@ class Primary(Service):
         resolution = ConflictResolver(self, self.replicator)
         done = resolution.unblock_takeover()
         if done:
-            await self._startup_gate.wait()
+            await self._startup_gate.wait_until_open()
         return [*done, *await resolution.reset_conflicting_followers(others)]
 
-    async def resolve_cold_storage(self, take: bool) -> list[str]:
+    async def resolve_cold_storage_conflict(self, take: bool) -> list[str]:
         """Report a conflicting history in cold storage or, with `take`, supersede it with this primary's history.
 
         Return messages for the operator. See `ConflictResolver`.
@@ -341,26 +358,28 @@ class Primary(Service):
             raise NotPrimary(self.config.database, self._current_epoch())
         resolution = ConflictResolver(self, self.replicator)
         if not take:
-            return await resolution.check_cold_storage(self.archive_manager)
-        return await resolution.take_cold_storage(self.archive_manager, self.past.take)
+            return await resolution.report_cold_storage_conflict(self.archive_manager)
+        return await resolution.supersede_cold_storage_history(
+            self.archive_manager, self.time_travel.take_current_snapshot
+        )
 
     # Time travel. These methods raise `DatabaseNotFound` if the name now belongs to a database with another id.
 
-    async def moment(self, database_id: str, time_us: int) -> str:
+    async def bookmark_at_time(self, database_id: str, time_us: int) -> str:
         """Return the bookmark of the database's state at a Unix time in microseconds."""
-        return await self.past.of(database_id).moment(time_us)
+        return await self.time_travel.require_database_id(database_id).bookmark_at_time(time_us)
 
-    async def span(self, database_id: str) -> TimeSpan:
+    async def time_travel_span(self, database_id: str) -> TimeSpan:
         """Return the oldest and the newest state that time travel can read."""
-        return await self.past.of(database_id).span()
+        return await self.time_travel.require_database_id(database_id).restorable_range()
 
     async def prepare(self, database_id: str, bookmark: str) -> None:
         """Load the database's past state at a bookmark into this node's cache, for a time-travel read or restore."""
-        await self.past.of(database_id).prepare(bookmark)
+        await self.time_travel.require_database_id(database_id).prepare(bookmark)
 
     async def restore(self, database_id: str, bookmark: str) -> Restored:
         """Restore the database to its state at a bookmark, as one new log entry."""
-        return await self.past.of(database_id).restore(bookmark)
+        return await self.time_travel.require_database_id(database_id).restore(bookmark)
 
     async def fork(self, database_id: str, bookmark: str) -> tuple[str, Fork]:
         """Create a fork in cold storage, and return its id and its origin. See `TimeTravel.fork`.
@@ -368,11 +387,11 @@ class Primary(Service):
         Each call chooses a new id, because a repeated fork of the current state may start at another entry.
         """
         fork_id = token_hex(16)
-        return fork_id, await self.past.of(database_id).fork(fork_id, bookmark)
+        return fork_id, await self.time_travel.require_database_id(database_id).fork(fork_id, bookmark)
 
     async def verify(self, database_id: str) -> Verified:
         """Compare the database with a restore from cold storage. This counts as the periodic restore check."""
-        found = await self.past.of(database_id).verify()
+        found = await self.time_travel.require_database_id(database_id).verify_restore()
         if self._restore_check is not None:
             with contextlib.suppress(Error):  # if the result cannot be stored, the check is repeated soon
                 await self._restore_check.record_result(found)
@@ -382,79 +401,82 @@ class Primary(Service):
 
     async def _start(self) -> None:
         config = self.config
-        self._directory = await DatabaseDirectory.acquire(
-            self.path(config.directory), max(config.lock_seconds, self.settings.config.lease_seconds)
+        self._directory = await DatabaseDirectory.lock_or_create_substitute_async(
+            self.data_subdirectory(config.directory),
+            max(config.directory_lock_wait_seconds, self.settings.config.lease_seconds),
         )
         if self.is_fenced:  # a takeover would fence the rightful primary
             return
-        self._replaces_corrupt_file = self._directory.is_invalidated()
-        spool = Spool(self._directory.spool, clear=False)
-        self._transfer_handler = PrimaryTransfers(self.name, self.region, spool, self._startup_gate)
-        self._cursors = Cursors(
+        self._was_file_rebuilt_after_corruption = self._directory.is_invalidated()
+        spool = Spool(self._directory.spool_folder, clear=False)
+        self._transfer_handler = PrimaryTransferHandler(self.name, self.region, spool, self._startup_gate)
+        self._cursors = CursorManager(
             config.database,
             spool.folder,
             self.settings.config,
-            self.responder,
+            self.query_responder,
             self._startup_gate.report_corruption,
         )
-        self.idleness.holds += self._transfer_handler.any_open, self._cursors.any_open
-        core = create_core(config, self._directory, self.settings.config.lease_seconds, hosted=self.is_guest)
+        self.idleness.busy_checks += self._transfer_handler.has_open_transfers, self._cursors.has_open_cursors
+        core = create_primary_core(
+            config, self._directory, self.settings.config.lease_seconds, hosted=self.is_guest
+        )
         self.replicator = Replicator(self, self, core)
-        self.spawn(MemberDiscovery(core.takeover, self.registrar(), self.ask_once).run())
+        self.spawn(MemberDiscovery(core.takeover, self.registrar(), self.request_over_new_connection).run())
 
-    def begin(self, adopted: AdoptedLog) -> None:
+    def begin_epoch(self, adopted: AdoptedLog) -> None:
         """Append the epoch's first entry to the log chosen in the takeover, once a quorum has accepted this primary."""
-        self._entry_writer = EntryWriter(adopted.epoch, adopted.tail, adopted.tail_us, self._time_us)
-        self._replicate([self._entry_writer.empty()])
+        self._entry_writer = EntryWriter(adopted.epoch, adopted.tail, adopted.tail_time_us, self._time_us)
+        self._replicate_chunks([self._entry_writer.create_empty_entry()])
 
     def _time_us(self) -> int:
         """Return the timestamp for new log entries, from the clock on which most followers agree."""
         leader = self.replicator.core.leader if self.replicator else None
-        clock_us = leader.clock_us if leader else None
+        clock_us = leader.clock_offset_us if leader else None
         return wall_us() if clock_us is None else clock_us + int(boottime() * 1e6)
 
-    def replay(self, position: Bookmark) -> None:
+    def start_log_replay(self, position: Bookmark) -> None:
         """Open the database file at the epoch's first entry, which is now committed with all entries before it."""
-        self.spawn(self._open(position))
+        self.spawn(self._open_database(position))
 
-    async def _open(self, position: Bookmark) -> None:
+    async def _open_database(self, position: Bookmark) -> None:
         assert self._directory is not None, "the directory is claimed first"
         assert self._cursors is not None, "the cursors are created with the directory"
         assert self.replicator is not None, "the replicator asks for the replay"
         assert self._entry_writer is not None, "the first entry is made first"
-        database_id, read = self.config.database_id, partial(self.replicator.read, committed=True)
+        database_id, read = self.config.database_id, partial(self.replicator.read_log, committed=True)
         advance = ArchiveReplay(self.settings, database_id, position)
         replay = partial(recover_file, read, advance, self._directory, database_id, position)
-        generation, self._file = await open_file(
+        generation, self._primary_file = await recover_and_open_file(
             self.name,
             replay,
-            partial(self._create_file, self._entry_writer),
+            partial(self._open_primary_file, self._entry_writer),
             self._workers,
-            self._startup_gate.failed,
+            self._startup_gate.on_open_failed,
         )
         if self.is_fenced:
             return
-        self._generation = generation
+        self._file_generation = generation
         if self.settings.cold:
             self.archive_manager = ArchiveManager(
                 self.settings,
                 self.config.database_id,
                 CommittedLog(self.replicator),
                 self._directory.path,
-                self.path("past"),
+                self.data_subdirectory("past"),
                 self._time_us,
                 defer=self.is_guest,
             )
         report_corruption = partial(self._handle_corruption, generation)
         config = self.settings.config
-        self._function_calls = PrimaryCalls(
-            CallContext(self.config.database, self.name, self.region, config, self.hosting.functions)
+        self._function_call_handler = CallJobFactory(
+            CallContext(self.config.database, self.name, self.region, config, self.process_context.functions)
         )
-        indexing = VectorIndexScheduler(database_id, self._file, self._startup_gate, self.spawn)
+        indexing = VectorIndexScheduler(database_id, self._primary_file, self._startup_gate, self.spawn)
         self._dispatcher = QueryDispatcher(
             self,
             self.replicator,
-            self._file,
+            self._primary_file,
             self._workers,
             self._chunk_handoff,
             self.idleness,
@@ -462,13 +484,13 @@ class Primary(Service):
             self._cursors,
             report_corruption,
             reader_extensions=READER_EXTENSIONS,
-            job_factories={Query: QueryJob, Call: self._function_calls.create_job},
+            job_factories={Query: QueryJob, Call: self._function_call_handler.create_job},
             after_write=indexing.start_if_needed,
         )
         indexing.start_if_needed()
         self._accepts_queries = True
         self._opened_at = boottime()
-        self.replicator.replayed()
+        self.replicator.on_replay_finished()
         self._startup_gate.on_opened(self._dispatcher)
         self._start_background_tasks(self.replicator, self._directory)
         await self.on_open()
@@ -476,32 +498,39 @@ class Primary(Service):
     def _start_background_tasks(self, replicator: Replicator, directory: DatabaseDirectory) -> None:
         """Start the tasks that repair followers, keep a spare worker process, upload the log and check restores."""
         registered = self.config.members if self.is_guest else None
-        self._follower_replacer = FollowerReplacer(replicator, self.registrar(), self.ask_once, registered)
+        self._follower_replacer = FollowerReplacer(
+            replicator, self.registrar(), self.request_over_new_connection, registered
+        )
         self.spawn(FollowerRejoiner(replicator).run())
         self.spawn(self._follower_replacer.run())
         if not self.is_guest:
-            self.spawn(self.surroundings.ensure_spare_worker(self.path("spare")))
+            self.spawn(self.environment.ensure_spare_worker_process(self.data_subdirectory("spare")))
         if self.archive_manager is not None:
-            self.spawn(self.archive_manager.run(self.past.take))
-            self._restore_check = RestoreCheck(self.past.verify, directory.path / "drill", wall_seconds)
+            self.spawn(self.archive_manager.run(self.time_travel.take_current_snapshot))
+            self._restore_check = RestoreCheck(
+                self.time_travel.verify_restore, directory.path / "drill", wall_seconds
+            )
             self.spawn(self._restore_check.run())
 
-    def _create_file(self, writer: EntryWriter, generation: DatabaseGeneration) -> PrimaryFile:
+    def _open_primary_file(self, writer: EntryWriter, generation: DatabaseFileGeneration) -> PrimaryFile:
         return PrimaryFile(
             generation,
             writer,
             self._chunk_handoff.put,
             self.settings.config,
-            cached_statements=self.hosting.resources.cached_statements,
+            cached_statements=self.process_context.sql_resources.statement_cache_size,
             extensions=WRITER_EXTENSIONS,
         )
 
-    def _handle_corruption(self, generation: DatabaseGeneration, error: Exception) -> None:
+    def _handle_corruption(self, generation: DatabaseFileGeneration, error: Exception) -> None:
         """Discard the corrupt database file and restart the primary.
 
         If the file was just rebuilt, the corruption is in the log itself. Then only report it, unless a commit is lost.
         """
-        if self._replaces_corrupt_file and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS:
+        if (
+            self._was_file_rebuilt_after_corruption
+            and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS
+        ):
             cause = error.summary if isinstance(error, Error) else str(error)
             self._corruption_problem = (
                 f"the database is still corrupt after the primary rebuilt its file: {cause}. "
@@ -510,13 +539,13 @@ class Primary(Service):
             if self._dispatcher is None or not self._dispatcher.writer.has_lost_commit:
                 return
         generation.invalidate()
-        self.surroundings.crash(error)
+        self.environment.crash(error)
 
     async def on_open(self) -> None:
         """Start the hibernation timer, once queries can run. Subclasses can add their own work."""
         seconds = self.settings.hibernate_seconds
         if seconds and not self.is_guest:  # the registry learns of an idle hosted primary from its host
-            registrar = self.surroundings.peers.registrar(2 * limits.QUIESCE_SECONDS)
+            registrar = self.environment.peers.internal_registry_proxy(2 * limits.QUIESCE_TIMEOUT_SECONDS)
             self.spawn(request_hibernation(self.idleness, registrar, self.config.database_id, seconds))
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
@@ -537,7 +566,7 @@ class Primary(Service):
         Raises:
             DatabaseNotFound: This primary belongs to a database with another id.
         """
-        self.past.of(database_id)
+        self.time_travel.require_database_id(database_id)
         leader = self._leader_state()
         if not idle_seconds:
             return (
@@ -545,74 +574,80 @@ class Primary(Service):
                 if leader is not None and self._follower_replacer is not None
                 else None
             )
-        if leader is None or self.idleness.seconds < idle_seconds:
+        if leader is None or self.idleness.idle_seconds < idle_seconds:
             return None
         if (
             self.settings.cold and self.archive_manager is None
         ):  # not open yet, so it cannot upload the last writes
             return None
         if compacts and self.replicator is not None:
-            await self.replicator.reconnect()
-        if self._dispatcher is not None and self._file is not None:
-            await checkpoint(self._dispatcher.writer, self._file, leader.committed)
+            await self.replicator.wait_for_followers_to_reconnect()
+        if self._dispatcher is not None and self._primary_file is not None:
+            await checkpoint_before_hibernation(
+                self._dispatcher.writer, self._primary_file, leader.commit_position
+            )
         if (
             not await upload_and_check_idle(leader, self.archive_manager)
-            or self.idleness.seconds < idle_seconds
+            or self.idleness.idle_seconds < idle_seconds
         ):
             return None
         if compacts and self.replicator is not None and self.archive_manager is not None:
-            self.replicator.compact(leader.committed)
+            self.replicator.compact_follower_logs(leader.commit_position)
         self.fence()
-        self._restart.start()
-        await self._shutdown.run(self._close)
+        self._restart_timer.start()
+        await self._shared_shutdown.run(self._close)
         return leader.members
 
     async def _stop_and_upload_log(self, leader: Leader) -> Members:
         """Stop serving, and return once cold storage has every acknowledged write. Raises `Unreachable`."""
         self._startup_gate.close()
         self._stop_queries()
-        self._restart.start()
+        self._restart_timer.start()
         if self.archive_manager is not None:
-            await self.archive_manager.flush(leader.committed)
+            await self.archive_manager.flush(leader.commit_position)
         return leader.members
 
-    def propose(self, members: Members) -> None:
+    def propose_membership(self, members: Members) -> None:
         """Have the writer create a log entry that changes the membership, so that it is ordered with the writes."""
-        assert self._file is not None, "the core proposes nothing before the file is open"
+        assert self._primary_file is not None, "the core proposes nothing before the file is open"
         assert self._dispatcher is not None, "the dispatcher is created with the file"
-        self.spawn(self._propose(self._dispatcher.writer, self._file, members))
+        self.spawn(self._propose(self._dispatcher.writer, self._primary_file, members))
 
     async def _propose(self, writer: Writer, file: PrimaryFile, members: Members) -> None:
         with contextlib.suppress(Unreachable):  # the writer has closed; the next primary continues the change
             await writer.run_maintenance(partial(file.log_membership_change, members))
 
-    def committed(self) -> None:
+    def on_committed(self) -> None:
         """Notify the writer, the checkpointer, uploads and live queries that the commit index has advanced."""
         if self.replicator is not None:
             self._chunk_handoff.update_backpressure(self.replicator.core.leader)
         if self._dispatcher is not None:
-            self._dispatcher.committed()
+            self._dispatcher.on_committed()
         if self.archive_manager is not None:
-            self.archive_manager.committed()
+            self.archive_manager.on_committed()
         if self.watchers is not None:
-            self.watchers.committed()
+            self.watchers.on_commit()
 
-    def fenced(self, epoch: int) -> None:
+    def on_fenced(self, epoch: int) -> None:
         """Terminate this actor without a restart, because another primary has taken over."""
         self._startup_gate.close()
-        self.surroundings.leave()
+        self.environment.request_exit()
 
     @property
     def position(self) -> Bookmark | None:
         """The newest committed entry, or None until the takeover has succeeded."""
-        return self.replicator.core.committed if self.replicator else None
+        return self.replicator.core.commit_position if self.replicator else None
 
     @property
     def memory_bytes(self) -> int:
         """The estimated memory use of the replication window, the log's history and the idempotency keys."""
-        leader, history = self._leader_state(), self.replicator.core.history if self.replicator else None
-        keys = self._generation.keys.memory_bytes if self._generation else 0
-        return keys + (leader.window.size if leader else 0) + (history.memory_bytes if history else 0)
+        leader, history = self._leader_state(), self.replicator.core.log_history if self.replicator else None
+        keys = self._file_generation.idempotency_keys.memory_bytes if self._file_generation else 0
+        return (
+            keys
+            + (leader.chunk_window.size_bytes if leader else 0)
+            + (history.memory_bytes if history else 0)
+        )
 
     async def drain(self, seconds: float, force: bool = False) -> bool:
         """Reject new queries and wait for running queries, before the primary moves. See `QueryDispatcher.drain`."""
@@ -636,20 +671,20 @@ class Primary(Service):
 
     def _stop_queries(self) -> None:
         self._accepts_queries = False
-        if self._function_calls is not None:
-            self._function_calls.stop()
+        if self._function_call_handler is not None:
+            self._function_call_handler.stop()
         if self._dispatcher is not None:
             self._dispatcher.stop()
 
     async def stop(self) -> None:
         """Fence the primary, release its lease, close its file and unlock its directory, in that order."""
-        self._restart.close()
+        self._restart_timer.close()
         self.fence()
-        await self._shutdown.run(self._close)
+        await self._shared_shutdown.run(self._close)
 
     async def _close(self) -> None:
         if self.replicator is not None:
-            await self.replicator.release()
+            await self.replicator.release_lease()
         await super().stop()
         if self._transfer_handler is not None:
             await self._transfer_handler.stop()
@@ -657,15 +692,15 @@ class Primary(Service):
             await self._dispatcher.close()
         if self._cursors is not None:
             await self._cursors.close()
-        file, self._file = self._file, None
+        file, self._primary_file = self._primary_file, None
         if file is not None:
             await self._workers.run(file.close)
         await self._workers.stop()
-        await self.hosting.release()
+        await self.process_context.release()
         if self._directory is not None:
-            self._directory.release()
+            self._directory.unlock()
 
-    def _replicate(self, chunks: Sequence[NewChunk]) -> None:
+    def _replicate_chunks(self, chunks: Sequence[NewChunk]) -> None:
         if self.replicator is None:
             return
         if chunks:

@@ -8,26 +8,28 @@ from contextlib import suppress
 from functools import partial
 
 from raylite.actors.cold import pools
-from raylite.actors.cold.access import ArchiveAccess
+from raylite.actors.cold.access import RevocableArchiveAccess
 from raylite.actors.cold.catch_up import catch_up, catch_up_to
 from raylite.actors.core import messages as m
 from raylite.actors.platform import threads
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.system import Settings
 
-Read = Callable[[Bookmark], Awaitable[m.Chunks | m.PositionNotFound]]
+ChunkReader = Callable[[Bookmark], Awaitable[m.Chunks | m.PositionNotFound]]
 
 
 class ArchiveReplay:
     """Applies the log in cold storage to a file, never beyond the entry `until`."""
 
     def __init__(self, settings: Settings, database_id: str, until: Bookmark) -> None:
-        self._settings, self._database_id, self._until = settings, database_id, until
+        self._settings, self._database_id, self._max_position = settings, database_id, until
 
-    async def __call__(self, generation: DatabaseGeneration, goal: Bookmark | None) -> DatabaseGeneration:
+    async def __call__(
+        self, generation: DatabaseFileGeneration, goal: Bookmark | None
+    ) -> DatabaseFileGeneration:
         """Replay the archived log into the file, up to `goal` or else to its end. Do nothing without cold storage.
 
         A thread does the replay and writes to the primary's directory, so a cancellation waits for that thread. The
@@ -35,75 +37,83 @@ class ArchiveReplay:
         """
         if not self._settings.cold:
             return generation
-        access = ArchiveAccess(self._settings, self._database_id)
-        archive = access.archive()
+        access = RevocableArchiveAccess(self._settings, self._database_id)
+        archive = access.open_archive()
         job = (
             partial(catch_up_to, archive, generation, goal)
             if goal
-            else partial(catch_up, archive, generation, self._until)
+            else partial(catch_up, archive, generation, self._max_position)
         )
-        future = asyncio.get_running_loop().run_in_executor(pools.create_restore_lane(), job)
+        future = asyncio.get_running_loop().run_in_executor(pools.create_restore_executor(), job)
         try:
             await asyncio.wait([future])
         except asyncio.CancelledError:
             access.fence()
             with suppress(Exception):
-                await threads.join(future)
+                await threads.await_thread_result(future)
             raise
         return future.result()
 
 
 async def recover_file(
-    read: Read, catch_up: ArchiveReplay, directory: DatabaseDirectory, database_id: str, position: Bookmark
-) -> DatabaseGeneration:
+    read: ChunkReader,
+    catch_up: ArchiveReplay,
+    directory: DatabaseDirectory,
+    database_id: str,
+    position: Bookmark,
+) -> DatabaseFileGeneration:
     """Bring the database file to exactly the committed entry `position`, and return the file's generation.
 
     The existing file is used if the log contains its recorded digest and its state is certain. Otherwise the file is
     rebuilt from the start of the log or from cold storage. Raises what `read` and `catch_up` raise.
     """
-    generation = await threads.run(DatabaseGeneration.begin, directory, database_id)
+    generation = await threads.run_in_thread(
+        DatabaseFileGeneration.create_from_previous, directory, database_id
+    )
     try:
         return await _advance_file_to(read, catch_up, generation, position)
     except Corrupt as error:
-        fresh = await threads.run(DatabaseGeneration.create_empty, directory, database_id, str(error))
+        fresh = await threads.run_in_thread(
+            DatabaseFileGeneration.create_empty, directory, database_id, str(error)
+        )
         return await _advance_file_to(read, catch_up, fresh, position)
 
 
 async def _advance_file_to(
-    read: Read, catch_up: ArchiveReplay, generation: DatabaseGeneration, position: Bookmark
-) -> DatabaseGeneration:
+    read: ChunkReader, catch_up: ArchiveReplay, generation: DatabaseFileGeneration, position: Bookmark
+) -> DatabaseFileGeneration:
     first: m.Chunks | None = None
-    if generation.applied.digest != position.digest:
-        response = await read(generation.applied)
+    if generation.applied_position.digest != position.digest:
+        response = await read(generation.applied_position)
         if isinstance(response, m.Chunks):
             first = response
-        elif response.base.sequence > generation.applied.sequence:
+        elif response.base.sequence > generation.applied_position.sequence:
             generation = await _advance_from_cold_storage(read, catch_up, generation, response.base)
     generation = await _replay_follower_log(read, generation, position, first)
-    if generation.goal is not None:
+    if generation.replay_target_position is not None:
         raise Corrupt(
             "the database file",
-            f"entry {generation.goal}",
+            f"entry {generation.replay_target_position}",
             f"the file may contain changes that are newer than the last entry of the log, {position}",
         )
     return generation
 
 
 async def _advance_from_cold_storage(
-    read: Read, catch_up: ArchiveReplay, generation: DatabaseGeneration, base: Bookmark
-) -> DatabaseGeneration:
+    read: ChunkReader, catch_up: ArchiveReplay, generation: DatabaseFileGeneration, base: Bookmark
+) -> DatabaseFileGeneration:
     """Advance the file to the newest entry in cold storage.
 
     The log lacks that entry if the followers were restored to an older state. The file then advances to `base`, after
     which the followers' logs start.
     """
-    behind = generation.applied
+    behind = generation.applied_position
     with suppress(Unreachable):
         generation = await catch_up(generation, None)
-        if isinstance(await read(generation.applied), m.Chunks):
+        if isinstance(await read(generation.applied_position), m.Chunks):
             return generation
     generation = await catch_up(generation, base)
-    if generation.applied == behind:
+    if generation.applied_position == behind:
         raise Unreachable(
             "cannot rebuild the database file",
             f"the log entries after {behind} are not in cold storage, and the followers have already discarded them. "
@@ -113,23 +123,23 @@ async def _advance_from_cold_storage(
 
 
 async def _replay_follower_log(
-    read: Read, generation: DatabaseGeneration, position: Bookmark, first: m.Chunks | None
-) -> DatabaseGeneration:
+    read: ChunkReader, generation: DatabaseFileGeneration, position: Bookmark, first: m.Chunks | None
+) -> DatabaseFileGeneration:
     """Apply the followers' log to the file, up to `position`. `first` is the first batch, if it was already read."""
     with DatabaseFileReplay(generation, position) as replay:
-        while replay.reached.digest != position.digest:
-            response, first = first or await read(replay.reached), None
+        while replay.reached_position.digest != position.digest:
+            response, first = first or await read(replay.reached_position), None
             if isinstance(response, m.PositionNotFound) or not response.chunks:
                 raise Corrupt(
                     "the database file",
-                    f"entry {replay.reached}",
+                    f"entry {replay.reached_position}",
                     "the followers' logs do not continue from the file's last entry",
                 )
-            await threads.run(_apply_chunks_up_to, replay, response.chunks, position)
+            await threads.run_in_thread(_apply_chunks_up_to, replay, response.chunks, position)
     return generation
 
 
 def _apply_chunks_up_to(replay: DatabaseFileReplay, chunks: list[bytes], position: Bookmark) -> None:
     for chunk in chunks:
-        if replay.write(chunk).digest == position.digest:
+        if replay.apply_chunk(chunk).digest == position.digest:
             return

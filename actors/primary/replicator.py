@@ -1,4 +1,4 @@
-"""Carries out the effects of a `PrimaryCore`: connects to followers and replicas, and sends them the log."""
+"""Carries out the effects of a `PrimaryStateMachine`: connects to followers and replicas, and sends them the log."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from raylite.actors.core.gate import HeldResponse, Respond
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.progress import PeerState, follower_peer_id
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.takeover import AdoptedLog, RequestPromise
+from raylite.actors.core.takeover import AdoptedLog, SendPromiseRequest
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.compaction import CompactionRequester
 from raylite.actors.primary.evidence import supply_commit_evidence
 from raylite.actors.primary.log_reader import LogReader
 from raylite.actors.primary.outbox import PeerOutbox
-from raylite.actors.service.links import ActorLink
-from raylite.actors.service.service import Service
+from raylite.actors.service.links import ReconnectingActorLink
+from raylite.actors.service.service import ActorService
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
@@ -34,26 +34,26 @@ from raylite.policies.quorum import Member, Members
 
 _RECONNECT_POLL_SECONDS = 0.005
 
-_OnRelease = Callable[[Bookmark, Error | None], None]
+_SendResponseCallback = Callable[[Bookmark, Error | None], None]
 """The callback that sends a response once its log entry is committed. It gets a bookmark, and an error or None."""
 
 
 class ReplicatorOwner(Protocol):
     """The callbacks through which a `Replicator` drives its primary."""
 
-    def begin(self, adopted: AdoptedLog) -> None:
+    def begin_epoch(self, adopted: AdoptedLog) -> None:
         """Create the epoch's first entry, and pass it to `Replicator.replicate`."""
 
-    def replay(self, position: Bookmark) -> None:
-        """Bring the database file up to this committed entry, then call `Replicator.replayed`."""
+    def start_log_replay(self, position: Bookmark) -> None:
+        """Bring the database file up to this committed entry, then call `Replicator.on_replay_finished`."""
 
-    def propose(self, members: Members) -> None:
+    def propose_membership(self, members: Members) -> None:
         """Create an entry that changes the membership, and pass it to `Replicator.replicate`."""
 
-    def committed(self) -> None:
+    def on_committed(self) -> None:
         """Handle an advance of the commit index."""
 
-    def fenced(self, epoch: int) -> None:
+    def on_fenced(self, epoch: int) -> None:
         """End the primary, because the followers have promised a higher epoch."""
 
 
@@ -66,58 +66,60 @@ class Replicator:
             `request_membership_review`.
     """
 
-    def __init__(self, service: Service, owner: ReplicatorOwner, primary_core: core.PrimaryCore) -> None:
-        self.core, self.cork = primary_core, service.cork
+    def __init__(
+        self, service: ActorService, owner: ReplicatorOwner, primary_core: core.PrimaryStateMachine
+    ) -> None:
+        self.core, self.write_batcher = primary_core, service.write_batcher
         self._service, self._owner = service, owner
-        self._links: dict[str, ActorLink] = {}
+        self._follower_links: dict[str, ReconnectingActorLink] = {}
         self._outboxes: dict[str, PeerOutbox] = {}
-        self._replicas: dict[str, Connection] = {}
-        self._replicas_sent_epochs: set[str] = set()
+        self._replica_connections: dict[str, Connection] = {}
+        self._replicas_with_epoch_table: set[str] = set()
         self._last_commit_us = 0
         self.is_idle, self._wake_event = False, asyncio.Event()
         self.membership_review_events: list[asyncio.Event] = []
-        self._compaction_requester = CompactionRequester(self.core, self._link)
-        self.read = LogReader(primary_core, self._link).read
+        self._compaction_requester = CompactionRequester(self.core, self._get_follower_link)
+        self.read_log = LogReader(primary_core, self._get_follower_link).read
         service.spawn(supply_commit_evidence(primary_core.takeover, service, primary_core.name))
-        self._tick_task = service.spawn(self._tick())
+        self._tick_task = service.spawn(self._run_tick_loop())
 
     # Events from the database
 
     def replicate(self, chunks: Sequence[NewChunk]) -> None:
         """Replicate new chunks, which must be in log order."""
-        self._carry_out(self.core.replicate(chunks, boottime()))
+        self._execute_effects(self.core.replicate(chunks, boottime()))
 
-    def replayed(self) -> None:
-        """Report that the database file has reached the entry that `ReplicatorOwner.replay` asked for."""
-        self._carry_out(self.core.replayed())
+    def on_replay_finished(self) -> None:
+        """Report that the database file has reached the entry that `ReplicatorOwner.start_log_replay` asked for."""
+        self._execute_effects(self.core.on_replay_finished())
 
-    def finished(self, waiting: HeldResponse) -> None:
+    def hold_response_until_committed(self, waiting: HeldResponse) -> None:
         """Hold the response of a finished query until everything that the query may have seen is committed."""
-        self._carry_out(self.core.finished(waiting, boottime()))
+        self._execute_effects(self.core.on_query_finished(waiting, boottime()))
 
     def stop(self) -> None:
         """End the epoch, and fail the responses that still wait for their log entries to commit."""
-        self._carry_out(self.core.stop())
+        self._execute_effects(self.core.stop())
         self._tick_task.cancel()
 
-    async def release(self) -> None:
+    async def release_lease(self) -> None:
         """Release the lease, so that the next primary need not wait for it to expire."""
         for member in self.core.members.all_members:
-            release = m.ReleaseLease(self.core.database, member.incarnation, self.core.epoch)
-            if (link := self._links.get(follower_peer_id(member))) is not None:
-                link.post(release, lambda reply: None)
+            release = m.ReleaseLease(self.core.database_id, member.incarnation, self.core.epoch)
+            if (link := self._follower_links.get(follower_peer_id(member))) is not None:
+                link.post_request(release, lambda reply: None)
         await asyncio.sleep(0)
 
-    def compact(self, uploaded: Bookmark) -> None:
+    def compact_follower_logs(self, uploaded: Bookmark) -> None:
         """Ask the followers to compact their logs up to this committed entry, which cold storage holds."""
-        self._carry_out(self.core.broadcast_commit_position(boottime()))
-        self._compaction_requester.start(uploaded)
+        self._execute_effects(self.core.broadcast_commit_position(boottime()))
+        self._compaction_requester.request_compaction(uploaded)
 
-    async def reconnect(self) -> None:
+    async def wait_for_followers_to_reconnect(self) -> None:
         """Wait briefly for followers that were disconnected during an idle period to reconnect and catch up."""
-        self._carry_out(self.core.broadcast_commit_position(boottime()))
-        leader, deadline = self.core.leader, boottime() + limits.RETRY_SECONDS
-        while self.core.on_demand and leader is not None and (now := boottime()) < deadline:
+        self._execute_effects(self.core.broadcast_commit_position(boottime()))
+        leader, deadline = self.core.leader, boottime() + limits.RETRY_DELAY_SECONDS
+        while self.core.has_on_demand_heartbeats and leader is not None and (now := boottime()) < deadline:
             if all(
                 one.state is PeerState.STREAMING for one in leader.peers.values() if one.is_responsive(now)
             ):
@@ -126,43 +128,48 @@ class Replicator:
 
     # Leases on demand
 
-    def renew(self) -> None:
-        """Renew the lease of a hosted primary, which lets its lease expire while idle. See `PrimaryCore.renew`."""
-        self._carry_out(self.core.renew(boottime()))
+    def renew_lease(self) -> None:
+        """Renew the lease of a hosted primary, which lets its lease expire while idle.
+
+        See `PrimaryStateMachine.renew_lease_if_due`.
+        """
+        self._execute_effects(self.core.renew_lease_if_due(boottime()))
 
     def on_query_rejected(self) -> None:
         """Contact the followers after a hosted primary, which sends no heartbeats while idle, has rejected a query.
 
         A retry of the query is then judged by the followers' current state.
         """
-        if self.core.on_demand:
-            self.resume()
+        if self.core.has_on_demand_heartbeats:
+            self.resume_replication()
 
     async def has_lease(self) -> bool:
         """Return whether the primary's lease is valid now. A hosted primary first tries to renew an expired lease."""
         leader, now = self.core.leader, boottime()
-        if leader is not None and self.core.on_demand and not leader.holds_lease(now):
+        if leader is not None and self.core.has_on_demand_heartbeats and not leader.holds_lease(now):
             decided = asyncio.Event()
-            deadline = now + limits.PEER_SILENCE_SECONDS
-            on_release: _OnRelease = lambda bookmark, error: decided.set()  # noqa: E731
-            self.finished(HeldResponse(on_release, leader.committed, False, deadline))
+            deadline = now + limits.PEER_UNRESPONSIVE_SECONDS
+            on_release: _SendResponseCallback = lambda bookmark, error: decided.set()  # noqa: E731
+            self.hold_response_until_committed(
+                HeldResponse(on_release, leader.commit_position, False, deadline)
+            )
             await decided.wait()
         return leader is not None and leader.holds_lease(boottime())
 
-    def resume(self) -> None:
+    def resume_replication(self) -> None:
         """Contact all followers, even unresponsive ones, and send each the entries or compaction request it lacks."""
         if self.core.phase is not core.PrimaryPhase.OVER:
-            for peer in self._links:
-                self._compaction_requester.repeat(peer)
-            self._carry_out(self.core.resume(boottime()))
-            self._wake()
+            for peer in self._follower_links:
+                self._compaction_requester.schedule_retry(peer)
+            self._execute_effects(self.core.contact_followers(boottime()))
+            self._leave_idle_state()
 
     def has_pending_work_for(self, follower: str) -> bool:
         """Return whether this follower is unresponsive, or may still lack a log entry or a compaction request."""
         leader = self.core.leader
         if leader is None:
             return False
-        return leader.commit_index.uncommitted > 0 or any(
+        return leader.commit_index.uncommitted_chunk_count > 0 or any(
             not one.is_responsive(boottime()) or self._compaction_requester.is_unacknowledged(one.id)
             for one in leader.peers.values()
             if one.member is not None and one.member.follower == follower
@@ -178,218 +185,240 @@ class Replicator:
         current = self.core.members.current
         following = tuple(newcomer if one == former else one for one in current)
         if former in current and newcomer not in current:
-            self._carry_out(self.core.change_members(following, boottime()))
+            self._execute_effects(self.core.change_members(following, boottime()))
 
     def abandon_membership_change(self) -> None:
         """Abandon a membership change whose new follower has not caught up."""
-        self._carry_out(self.core.change_members(self.core.members.current, boottime()))
+        self._execute_effects(self.core.change_members(self.core.members.current, boottime()))
 
     async def send_request(self, member: Member, message: m.Join | m.InspectLog) -> Payload | None:
         """Send a request to a follower, whatever its incarnation, and return the response. Raises an `Error`."""
-        connection = self._link(member).connection
+        connection = self._get_follower_link(member).connection
         if connection is None:
             raise Unreachable(member.follower, "the primary has no connection to this follower")
-        return await connection.call(message, limits.CALL_SECONDS)
+        return await connection.call(message, limits.ACTOR_CALL_TIMEOUT_SECONDS)
 
     # Events from the peers
 
-    def follow(self, connection: Connection, message: m.Follow) -> None:
+    def start_replica_stream(self, connection: Connection, message: m.Follow) -> None:
         """Start to stream the log to a replica over this connection. Raises `NotPrimary`."""
         peer, leader = message.replica, self.core.leader
         if leader and message.committed.epoch > leader.epoch and leader.holds_lease(boottime()):
             # No later epoch exists while the lease runs: the replica has loaded a clone's entries from cold storage.
-            connection.post(m.Diverged(self.core.database, message.committed.epoch), lambda reply: None)
+            connection.send_with_callback(
+                m.Diverged(self.core.database_id, message.committed.epoch), lambda reply: None
+            )
         elif leader and message.committed.epoch > leader.epoch:
-            self.renew()  # this primary is then fenced, or has a lease at the replica's next attempt
+            self.renew_lease()  # this primary is then fenced, or has a lease at the replica's next attempt
         self._drop_replica(peer)
-        self._replicas[peer] = connection
+        self._replica_connections[peer] = connection
         try:
-            effects = self.core.follow(peer, message.committed, boottime())
+            effects = self.core.add_replica(peer, message.committed, boottime())
         except Error:
-            del self._replicas[peer]
+            del self._replica_connections[peer]
             raise
-        self._service.spawn(self._watch(peer, connection))
-        self._carry_out(effects)
+        self._service.spawn(self._wait_for_replica_disconnect(peer, connection))
+        self._execute_effects(effects)
 
-    def _link(self, member: Member) -> ActorLink:
+    def _get_follower_link(self, member: Member) -> ReconnectingActorLink:
         peer = follower_peer_id(member)
-        if peer not in self._links:
-            self._links[peer] = ActorLink(
+        if peer not in self._follower_links:
+            self._follower_links[peer] = ReconnectingActorLink(
                 self._service,
                 member.follower,
                 on_up=lambda connection: self._on_peer_connected(peer),
-                on_down=lambda: self._lost(peer),
+                on_down=lambda: self._on_peer_disconnected(peer),
                 handler=lambda connection, payload: None,
-                on_demand=self.core.on_demand,
+                on_demand=self.core.has_on_demand_heartbeats,
             )
-        return self._links[peer]
+        return self._follower_links[peer]
 
     def _on_peer_connected(self, peer: str) -> None:
-        self._compaction_requester.repeat(peer)
-        self._carry_out(self.core.connected(peer, boottime()))
+        self._compaction_requester.schedule_retry(peer)
+        self._execute_effects(self.core.on_follower_connected(peer, boottime()))
 
-    def _lost(self, peer: str) -> None:
-        self._replicas.pop(peer, None)
-        self._replicas_sent_epochs.discard(peer)
+    def _on_peer_disconnected(self, peer: str) -> None:
+        self._replica_connections.pop(peer, None)
+        self._replicas_with_epoch_table.discard(peer)
         if peer in self._outboxes:
             self._outboxes[peer].clear()
-        self.core.lost(peer)
+        self.core.on_peer_disconnected(peer)
 
     def _drop_replica(self, peer: str) -> None:
-        connection = self._replicas.pop(peer, None)
+        connection = self._replica_connections.pop(peer, None)
         if connection is not None:
             connection.close()
-            self._lost(peer)
+            self._on_peer_disconnected(peer)
 
-    async def _watch(self, peer: str, connection: Connection) -> None:
-        await connection.closed
-        if self._replicas.get(peer) is connection:
-            self._lost(peer)
+    async def _wait_for_replica_disconnect(self, peer: str, connection: Connection) -> None:
+        await connection.close_reason_future
+        if self._replica_connections.get(peer) is connection:
+            self._on_peer_disconnected(peer)
 
-    def _received(self, peer: str, reply: Payload | Error | None) -> None:
-        if isinstance(reply, m.FromFollower):
-            self._carry_out(self.core.received(peer, reply, boottime()))
+    def _on_peer_response(self, peer: str, reply: Payload | Error | None) -> None:
+        if isinstance(reply, m.FollowerReply):
+            self._execute_effects(self.core.on_reply(peer, reply, boottime()))
 
     # Effects
 
-    def _carry_out(self, effects: Sequence[core.Effect]) -> None:
-        """Execute the effects from `PrimaryCore` in order. Each append is flushed before the next is built."""
+    def _execute_effects(self, effects: Sequence[core.Effect]) -> None:
+        """Execute the effects from `PrimaryStateMachine` in order. Each append is flushed before the next is built."""
         for effect in effects:
             match effect:
                 case Respond():
-                    cast("_OnRelease", effect.token)(effect.bookmark, effect.error)
+                    cast("_SendResponseCallback", effect.token)(effect.bookmark, effect.error)
                 case SendAppend():
-                    self.cork.flush()
+                    self.write_batcher.flush()
                     if effect.peer not in self._outboxes:
                         assert self.core.leader is not None, "only a leader ships chunks"
-                        window = self.core.leader.window
-                        outbox = PeerOutbox(window, self._append, self._missing, self._service.spawn)
+                        window = self.core.leader.chunk_window
+                        outbox = PeerOutbox(
+                            window, self._send_append, self._on_chunks_missing, self._service.spawn
+                        )
                         self._outboxes[effect.peer] = outbox
                     self._outboxes[effect.peer].send_or_queue(effect)
-                case RequestPromise():
+                case SendPromiseRequest():
                     self._send_promise_request(effect)
                 case ForwardChunks():
-                    self._append(effect, list(effect.chunks))
+                    self._send_append(effect, list(effect.chunks))
                 case FetchChunks():
-                    self._fetch(effect)
+                    self._request_chunks(effect)
                 case SendRebase():
-                    self._rebase(effect)
+                    self._send_rebase(effect)
                 case lead.SendDiverged():
-                    self._diverge(effect.peer)
+                    self._disconnect_diverged_replica(effect.peer)
                 case lead.Committed():
                     self._last_commit_us = wall_us()
-                    self._owner.committed()
+                    self._owner.on_committed()
                 case _:
                     self._forward_effect_to_owner(effect)
         if self.is_idle and self.core.needs_tick(boottime()):
-            self._wake()
+            self._leave_idle_state()
 
-    def _wake(self) -> None:
+    def _leave_idle_state(self) -> None:
         self.is_idle = False
         self._wake_event.set()
-        for link in self._links.values():
+        for link in self._follower_links.values():
             link.request_connection()
 
     def _forward_effect_to_owner(self, effect: core.Effect) -> None:
         match effect:
             case core.BeginEpoch():
-                self._owner.begin(effect.adopted)
+                self._owner.begin_epoch(effect.adopted)
             case core.StartReplay():
-                self._owner.replay(effect.position)
+                self._owner.start_log_replay(effect.position)
             case ProposeMembers():
-                self._owner.propose(effect.members)
+                self._owner.propose_membership(effect.members)
                 self.request_membership_review()
             case lead.Fenced():
-                self._owner.fenced(effect.epoch)
+                self._owner.on_fenced(effect.epoch)
             case _:
                 raise TypeError(f"no one carries out {effect}")
 
-    def _send_promise_request(self, effect: RequestPromise) -> None:
+    def _send_promise_request(self, effect: SendPromiseRequest) -> None:
         peer = follower_peer_id(effect.member)
-        self._link(effect.member).post(effect.message, lambda reply: self._received(peer, reply))
+        self._get_follower_link(effect.member).post_request(
+            effect.message, lambda reply: self._on_peer_response(peer, reply)
+        )
 
-    def _missing(self, peer: str, first: int) -> None:
-        self._carry_out(self.core.on_chunks_unavailable(peer, first, boottime()))
+    def _on_chunks_missing(self, peer: str, first: int) -> None:
+        self._execute_effects(self.core.on_chunks_unavailable(peer, first, boottime()))
 
-    def _append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
+    def _send_append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
         leader = self.core.leader
         peer = effect.peer
         if leader is None or peer not in leader.peers or self.core.phase is core.PrimaryPhase.OVER:
             return
         member = leader.peers[peer].member
         if member is None:
-            connection = self._replicas.get(peer)
+            connection = self._replica_connections.get(peer)
         else:
-            connection = (self._links.get(peer) or self._link(member)).connection
+            connection = (self._follower_links.get(peer) or self._get_follower_link(member)).connection
         if connection is None:
             return
         epochs: tuple[tuple[int, int], ...] = ()
         newest: Bookmark | None = None
-        if member is None and peer not in self._replicas_sent_epochs and self.core.history is not None:
-            self._replicas_sent_epochs.add(peer)
-            epochs, newest = self.core.history.epochs, leader.committed
+        if (
+            member is None
+            and peer not in self._replicas_with_epoch_table
+            and self.core.log_history is not None
+        ):
+            self._replicas_with_epoch_table.add(peer)
+            epochs, newest = self.core.log_history.epoch_table, leader.commit_position
         message = m.Append(
-            self.core.database,
+            self.core.database_id,
             member.incarnation if member else "",
-            effect.number,
+            effect.message_number,
             leader.epoch,
-            self.core.directory,
-            effect.previous,
+            self.core.directory_id,
+            effect.previous_position,
             chunks,
-            effect.position,
-            effect.committed,
+            effect.end_position,
+            effect.commit_position,
             self._last_commit_us,
             epochs,
             newest,
-            self.core.on_demand,
+            self.core.has_on_demand_heartbeats,
         )
-        connection.post(message, partial(self._received, peer))
+        connection.send_with_callback(message, partial(self._on_peer_response, peer))
 
-    def _fetch(self, effect: FetchChunks) -> None:
-        request = m.ReadChunks(self.core.database, effect.source.incarnation, effect.after, limits.READ_BYTES)
-        self._link(effect.source).post(request, lambda reply: self._fetched(effect, reply))
+    def _request_chunks(self, effect: FetchChunks) -> None:
+        request = m.ReadChunks(
+            self.core.database_id,
+            effect.source_follower.incarnation,
+            effect.after_position,
+            limits.FOLLOWER_LOG_READ_BYTES,
+        )
+        self._get_follower_link(effect.source_follower).post_request(
+            request, lambda reply: self._on_chunks_fetched(effect, reply)
+        )
 
-    def _fetched(self, effect: FetchChunks, reply: Payload | Error | None) -> None:
-        if not isinstance(reply, m.FromFollower):
-            reply = m.NoSuchLog(self.core.database, 0)
+    def _on_chunks_fetched(self, effect: FetchChunks, reply: Payload | Error | None) -> None:
+        if not isinstance(reply, m.FollowerReply):
+            reply = m.NoSuchLog(self.core.database_id, 0)
         chunks = parse_chunks_metadata(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
-        self._carry_out(self.core.fetched(effect.peer, reply, chunks, boottime()))
+        self._execute_effects(self.core.on_fetch_reply(effect.peer, reply, chunks, boottime()))
 
-    def _rebase(self, effect: SendRebase) -> None:
+    def _send_rebase(self, effect: SendRebase) -> None:
         leader = self.core.leader
         member = leader.peers[effect.peer].member if leader and effect.peer in leader.peers else None
         if leader is not None and member is not None:
-            message = m.Rebase(leader.database, member.incarnation, effect.number, leader.epoch, effect.base)
-            self._link(member).post(message, lambda reply: self._received(effect.peer, reply))
+            message = m.Rebase(
+                leader.database, member.incarnation, effect.message_number, leader.epoch, effect.new_log_base
+            )
+            self._get_follower_link(member).post_request(
+                message, lambda reply: self._on_peer_response(effect.peer, reply)
+            )
 
-    def _diverge(self, peer: str) -> None:
-        """Tell a replica that its log has diverged, and disconnect it, because `PrimaryCore` no longer tracks it.
+    def _disconnect_diverged_replica(self, peer: str) -> None:
+        """Tell a replica that its log has diverged, and disconnect it, because `PrimaryStateMachine` no longer tracks
+        it.
 
         A replica that does not rebuild its file must then request the stream again.
         """
-        if peer in self._replicas:
-            diverged = m.Diverged(self.core.database, self.core.epoch)
-            self._replicas[peer].post(diverged, lambda reply: None)
+        if peer in self._replica_connections:
+            diverged = m.Diverged(self.core.database_id, self.core.epoch)
+            self._replica_connections[peer].send_with_callback(diverged, lambda reply: None)
             self._drop_replica(peer)
 
-    async def _tick(self) -> None:
+    async def _run_tick_loop(self) -> None:
         while True:
             for member in self.core.followers_to_connect:
-                self._link(member).request_connection()
+                self._get_follower_link(member).request_connection()
             self._close_former_member_links(
                 {follower_peer_id(member) for member in self.core.followers_to_connect}
             )
-            self._carry_out(self.core.tick(boottime()))
+            self._execute_effects(self.core.tick(boottime()))
             if self.core.is_adopted_log_lost(boottime()):
                 raise Unreachable(
                     f"database {self.core.name!r}",
                     "the primary is restarting, because no follower that responds has the log "
                     "that the primary chose during failover",
                 )
-            self._compaction_requester.tick()
-            if self.core.on_demand:
+            self._compaction_requester.send_due_retries()
+            if self.core.has_on_demand_heartbeats:
                 await self._wait_for_work()
-            await asyncio.sleep(limits.TICK_SECONDS)
+            await asyncio.sleep(limits.PRIMARY_TICK_SECONDS)
 
     async def _wait_for_work(self) -> None:
         leader = self.core.leader
@@ -402,5 +431,5 @@ class Replicator:
 
     def _close_former_member_links(self, contacts: set[str]) -> None:
         """Close the links to followers that are neither members nor joining."""
-        for peer in [one for one in self._links if one not in contacts]:
-            self._links.pop(peer).close()
+        for peer in [one for one in self._follower_links if one not in contacts]:
+            self._follower_links.pop(peer).close()

@@ -15,7 +15,7 @@ from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.replay import ArchiveReplay, recover_file
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
 from raylite.policies import limits
@@ -29,16 +29,18 @@ class ConflictResolver:
     Each step is safe to repeat, and returns messages that say what it did.
     """
 
-    def __init__(self, service: Service, replicator: Replicator) -> None:
-        self._service, self._replicator, self._core = service, replicator, replicator.core
+    def __init__(self, service: ActorService, replicator: Replicator) -> None:
+        self._service, self._replicator, self._primary_core = service, replicator, replicator.core
 
     def unblock_takeover(self) -> list[str]:
         """Let a takeover continue although its followers lack a committed entry."""
-        takeover = self._core.takeover
+        takeover = self._primary_core.takeover
         if not takeover.is_blocked_on_absent_members:
             return []
-        messages = self._audit(f"accepted the loss of the missing log entries up to {takeover.required}")
-        takeover.require_position(None)
+        messages = self._write_audit_record(
+            f"accepted the loss of the missing log entries up to {takeover.required_position}"
+        )
+        takeover.set_required_position(None)
         return [messages]
 
     async def reset_conflicting_followers(self, others: Sequence[str]) -> list[str]:
@@ -47,16 +49,16 @@ class ConflictResolver:
         Args:
             others: Followers to check besides the members. A former member may have such a log too.
         """
-        leader, history = self._core.leader, self._core.history
+        leader, history = self._primary_core.leader, self._primary_core.log_history
         if leader is None or history is None:
-            raise NotPrimary(self._core.name, self._core.epoch)
-        followers = sorted({*others, *(one.follower for one in self._core.followers_to_connect)})
-        inspect = m.InspectLog(self._core.database)
-        requests = (self._service.ask_once(one, inspect) for one in followers)
+            raise NotPrimary(self._primary_core.name, self._primary_core.epoch)
+        followers = sorted({*others, *(one.follower for one in self._primary_core.followers_to_connect)})
+        inspect = m.InspectLog(self._primary_core.database_id)
+        requests = (self._service.request_over_new_connection(one, inspect) for one in followers)
         answers = await asyncio.gather(*requests, return_exceptions=True)
         # The entries of a newer primary would look like a conflict.
         if not await self._replicator.has_lease():
-            raise NotPrimary(self._core.name, self._core.epoch)
+            raise NotPrimary(self._primary_core.name, self._primary_core.epoch)
         messages: list[str] = []
         for follower, holding in zip(followers, answers, strict=True):
             if isinstance(holding, Error):
@@ -66,14 +68,17 @@ class ConflictResolver:
             elif isinstance(holding, m.LogStatus) and not history.contains(holding.committed):
                 path = await self._save_conflicting_log(follower, holding)
                 messages.append(
-                    self._audit(
-                        f"saved the conflicting data of {follower} as {path} on {self._service.surroundings.host()}"
+                    self._write_audit_record(
+                        f"saved the conflicting data of {follower} as {path} on "
+                        f"{self._service.environment.node_address()}"
                     )
                 )
-                await self._service.ask_once(follower, m.Join(holding.database, former=holding.incarnation))
+                await self._service.request_over_new_connection(
+                    follower, m.Join(holding.database, former=holding.incarnation)
+                )
         return messages
 
-    async def take_cold_storage(
+    async def supersede_cold_storage_history(
         self, archiving: ArchiveManager, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
     ) -> list[str]:
         """Supersede a conflicting history in cold storage with this primary's history. Return messages that say so.
@@ -82,35 +87,35 @@ class ConflictResolver:
             NotPrimary: The other history has reached this primary's epoch. The primary restarts in a higher epoch,
                 and the caller must repeat the request.
         """
-        foreign, leader = await archiving.find_foreign_entry(), self._core.leader
+        foreign, leader = await archiving.find_conflicting_entry(), self._primary_core.leader
         if foreign is None:
             return []
         if leader is None or not await self._replicator.has_lease():
-            raise NotPrimary(self._core.name, self._core.epoch)
+            raise NotPrimary(self._primary_core.name, self._primary_core.epoch)
         if foreign.epoch >= leader.epoch:
             await self._restart_above_epoch(foreign.epoch)
-            raise NotPrimary(self._core.name, self._core.epoch)
+            raise NotPrimary(self._primary_core.name, self._primary_core.epoch)
         await archiving.restart_from_snapshot(take_snapshot)
         return [
-            self._audit(
+            self._write_audit_record(
                 f"resumed uploads to cold storage, superseding the conflicting history that ends at {foreign}"
             )
         ]
 
-    async def check_cold_storage(self, archiving: ArchiveManager) -> list[str]:
+    async def report_cold_storage_conflict(self, archiving: ArchiveManager) -> list[str]:
         """Return a message for the operator if cold storage holds a conflicting history, or else an empty list."""
-        foreign = await archiving.find_foreign_entry()
+        foreign = await archiving.find_conflicting_entry()
         if foreign is None:
             return []
         return [f"did not change cold storage, which holds a conflicting history up to {foreign}"]
 
     async def _restart_above_epoch(self, epoch: int) -> None:
-        core = self._core
+        core = self._primary_core
         self._replicator.stop()  # or the promises would fence this primary, and a fenced primary is not restarted
         try:
             requests = (
-                self._service.ask_once(
-                    one.follower, m.Promise(core.database, one.incarnation, 0, epoch, core.directory)
+                self._service.request_over_new_connection(
+                    one.follower, m.Promise(core.database_id, one.incarnation, 0, epoch, core.directory_id)
                 )
                 for one in core.members.all_members
             )
@@ -130,32 +135,36 @@ class ConflictResolver:
         """
 
         async def read(after: Bookmark) -> m.Chunks | m.PositionNotFound:
-            request = m.ReadChunks(holding.database, holding.incarnation, after, limits.READ_BYTES)
-            reply = await self._service.ask_once(follower, request)
+            request = m.ReadChunks(
+                holding.database, holding.incarnation, after, limits.FOLLOWER_LOG_READ_BYTES
+            )
+            reply = await self._service.request_over_new_connection(follower, request)
             if not isinstance(reply, m.Chunks | m.PositionNotFound):
                 raise Unreachable(follower, "the follower no longer has the conflicting log")
             return reply
 
-        folder = self._service.path("lost")
+        folder = self._service.data_subdirectory("lost")
         target, scratch = (
-            folder / f"{self._core.name}-{holding.tail}.sqlite",
+            folder / f"{self._primary_core.name}-{holding.tail}.sqlite",
             folder / f"scratch-{token_hex(8)}",
         )
         with translate_disk_full(folder):
-            directory = await threads.run(
-                DatabaseDirectory.claim, scratch, 0.0, discard=DatabaseDirectory.release
+            directory = await threads.run_in_thread(
+                DatabaseDirectory.create_and_lock, scratch, 0.0, discard=DatabaseDirectory.unlock
             )
             try:
                 advance = ArchiveReplay(self._service.settings, holding.database, holding.tail)
                 generation = await recover_file(read, advance, directory, holding.database, holding.tail)
-                await threads.run(_move_durably, generation.database, target)
+                await threads.run_in_thread(_move_durably, generation.database_path, target)
             finally:
-                directory.release()
-                await threads.run(partial(shutil.rmtree, scratch, ignore_errors=True))
+                directory.unlock()
+                await threads.run_in_thread(partial(shutil.rmtree, scratch, ignore_errors=True))
         return target
 
-    def _audit(self, text: str) -> str:
-        log.audit(log.AuditRecord("", f"resolve: {text}", self._core.name, log.DONE))
+    def _write_audit_record(self, text: str) -> str:
+        log.write_audit_record(
+            log.AuditRecord("", f"resolve: {text}", self._primary_core.name, log.AUDIT_OUTCOME_DONE)
+        )
         return text
 
 

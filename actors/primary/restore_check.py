@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.cold import pools
-from raylite.actors.cold.access import describe_problem
-from raylite.actors.cold.schedule import overdue_start_delay
+from raylite.actors.cold.access import describe_error_for_status
+from raylite.actors.cold.schedule import start_delay_for_overdue_work
 from raylite.actors.platform import machine, threads
 from raylite.actors.storage.files import as_storage_full
 from raylite.policies import limits
@@ -21,7 +21,7 @@ from raylite.policies.status import Verified
 Clock = Callable[[], float]
 
 
-class _CheckRecord(msgspec.Struct, frozen=True):
+class _RestoreCheckRecord(msgspec.Struct, frozen=True):
     """The stored record of the last restore check.
 
     Attributes:
@@ -41,19 +41,23 @@ class RestoreCheck:
     """
 
     def __init__(self, verify: Callable[[], Awaitable[Verified]], record: Path, clock: Clock) -> None:
-        self._verify, self._path, self._clock = verify, record, clock
-        self._last = _read_check_record(record)
+        self._verify_restore, self._record_path, self._clock = verify, record, clock
+        self._last_check_record = _read_check_record(record)
         self._failure_message, self._failure_count = "", 0
 
     @property
-    def age_seconds(self) -> float | None:
+    def seconds_since_last_check(self) -> float | None:
         """The time since the last restore check, or None if the primary's directory has no record of a check."""
-        return max(0.0, self._clock() - self._last.at) if self._last and self._last.found else None
+        return (
+            max(0.0, self._clock() - self._last_check_record.at)
+            if self._last_check_record and self._last_check_record.found
+            else None
+        )
 
     @property
     def problem(self) -> str:
         """The problem that the last restore check found, or why it could not run, or ""."""
-        found = self._last.found if self._last else None
+        found = self._last_check_record.found if self._last_check_record else None
         if found and found.problems:
             return (
                 f"the restore test from cold storage failed at {found.bookmark}: {'; '.join(found.problems)}"
@@ -62,47 +66,55 @@ class RestoreCheck:
 
     async def run(self) -> None:
         """Run restore checks until cancelled. An attempt that fails does not count as a check, and is retried."""
-        if self._last is None:  # a random offset spreads the checks of many databases
+        if self._last_check_record is None:  # a random offset spreads the checks of many databases
             # Less than the shortest interval, 0.9 of the period, so that the first one is never due at the start.
-            before = 0.8 * limits.DRILL_SECONDS * machine.here.random()
+            before = 0.8 * limits.DRILL_SECONDS * machine.current_machine.random()
             with contextlib.suppress(Error):
-                await self._store(_CheckRecord(self._clock() - before, None))
+                await self._store_record(_RestoreCheckRecord(self._clock() - before, None))
         while True:
-            await asyncio.sleep(self._pause())
+            await asyncio.sleep(self._seconds_until_next_check())
             try:
                 async with pools.acquire_restore_check_slot():
-                    found = await self._verify()
+                    found = await self._verify_restore()
                 await self.record_result(found)
             except Error as error:
-                self._failure_message = f"cold storage could not be verified: {describe_problem(error)}"
+                self._failure_message = (
+                    f"cold storage could not be verified: {describe_error_for_status(error)}"
+                )
                 self._failure_count += 1
 
     async def record_result(self, found: Verified) -> None:
         """Record the result of a scheduled or manual verification."""
-        await self._store(_CheckRecord(self._clock(), found))
+        await self._store_record(_RestoreCheckRecord(self._clock(), found))
         self._failure_message, self._failure_count = "", 0
 
-    async def _store(self, record: _CheckRecord) -> None:
-        self._last = record
-        await threads.run(_write_check_record, self._path, record)
+    async def _store_record(self, record: _RestoreCheckRecord) -> None:
+        self._last_check_record = record
+        await threads.run_in_thread(_write_check_record, self._record_path, record)
 
-    def _pause(self) -> float:
+    def _seconds_until_next_check(self) -> float:
         if self._failure_count:
             longer = limits.COLD_LONGEST_RETRY_SECONDS * 2.0 ** min(self._failure_count, 9)
             return min(longer, limits.DRILL_SECONDS * 0.1)
-        assert self._last is not None, "`run` has written a record"
-        due = limits.DRILL_SECONDS * (0.9 + 0.2 * machine.here.random()) - (self._clock() - self._last.at)
-        return min(due, limits.DRILL_SECONDS) if due > 0 else overdue_start_delay(-due, limits.DRILL_SECONDS)
+        assert self._last_check_record is not None, "`run` has written a record"
+        due = limits.DRILL_SECONDS * (0.9 + 0.2 * machine.current_machine.random()) - (
+            self._clock() - self._last_check_record.at
+        )
+        return (
+            min(due, limits.DRILL_SECONDS)
+            if due > 0
+            else start_delay_for_overdue_work(-due, limits.DRILL_SECONDS)
+        )
 
 
-def _read_check_record(path: Path) -> _CheckRecord | None:
+def _read_check_record(path: Path) -> _RestoreCheckRecord | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_CheckRecord)
+        return msgspec.json.decode(path.read_bytes(), type=_RestoreCheckRecord)
     except (OSError, ValueError, RecursionError):
         return None
 
 
-def _write_check_record(path: Path, record: _CheckRecord) -> None:
+def _write_check_record(path: Path, record: _RestoreCheckRecord) -> None:
     try:
         path.write_bytes(msgspec.json.encode(record))
     except OSError as error:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
-from raylite.actors.features.files.load import open_immutable
+from raylite.actors.features.files.load import open_immutable_database
 from raylite.actors.writer.file import JobResult, PrimaryFile
-from raylite.actors.writer.jobs import FileJob
+from raylite.actors.writer.jobs import InternalWriteJob
 from raylite.policies import limits
 from raylite.policies.errors import (
     Error,
@@ -15,22 +15,22 @@ from raylite.policies.errors import (
 )
 
 
-class RestoreJob(FileJob):
+class RestoreJob(InternalWriteJob):
     """The write job of a time-travel restore. It replaces the database's content with the SQLite file at `path`.
 
     The file is opened at once, so it may be removed while the job is queued.
 
     Attributes:
-        undo: After the job has run, the bookmark from before the restore.
+        undo_bookmark: After the job has run, the bookmark from before the restore.
     """
 
     def __init__(self, path: Path, bookmark: str) -> None:
         """Open the SQLite file to restore from. Raises `Unreachable` if the file has already been removed."""
-        self._source_connection = open_immutable(path)
-        super().__init__(limits.TRANSFER_SECONDS, bookmark)
+        self._source_connection = open_immutable_database(path)
+        super().__init__(limits.IMPORT_EXPORT_TIMEOUT_SECONDS, bookmark)
         self._source_lock = threading.Lock()  # never waited for
         self._is_closed = False
-        self.undo = ""
+        self.undo_bookmark = ""
 
     def close(self) -> None:
         """Close the source file. If `run` is still using the file, as after a stop, `run` closes it when it ends."""
@@ -48,10 +48,10 @@ class RestoreJob(FileJob):
         if not self._source_lock.acquire(blocking=False):
             raise Interrupted("the restore")
         try:
-            before, result = file.replace(self._source_connection)
+            before, result = file.replace_content(self._source_connection)
         finally:
             self._source_lock.release()
             if self._is_closed:
                 self.close()
-        self.undo = str(before)
+        self.undo_bookmark = str(before)
         return result

@@ -7,49 +7,49 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from raylite.actors.cold.access import describe_problem
-from raylite.actors.core.on_demand import HOSTED_FLOW_LIMITS
-from raylite.actors.core.primary import PrimaryCore
+from raylite.actors.cold.access import describe_error_for_status
+from raylite.actors.core.on_demand import HOSTED_PRIMARY_FLOW_LIMITS
+from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS
 from raylite.actors.platform import machine, threads
 from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.system import PrimaryConfig
 
 
-def create_core(
+def create_primary_core(
     config: PrimaryConfig, directory: DatabaseDirectory, lease_seconds: float, *, hosted: bool
-) -> PrimaryCore:
+) -> PrimaryStateMachine:
     """Create a primary's state machine. A hosted primary starts above the epoch of its local database file."""
-    core = PrimaryCore(
+    core = PrimaryStateMachine(
         config.database_id,
         config.database,
         config.members,
         directory.id,
-        jitter=machine.here.random(),
-        bounds=HOSTED_FLOW_LIMITS if hosted else DEFAULT_FLOW_LIMITS,
+        jitter=machine.current_machine.random(),
+        bounds=HOSTED_PRIMARY_FLOW_LIMITS if hosted else DEFAULT_FLOW_LIMITS,
         lease_seconds=lease_seconds,
         on_demand=hosted,
     )
     if hosted:
         with contextlib.suppress(Corrupt, OSError):  # the takeover then has one more round trip
-            record = directory.read_record()
+            record = directory.read_file_metadata()
             if record is not None and record.database_id == config.database_id:
-                core.takeover.start_above_epoch((record.goal or record.applied).epoch)
+                core.takeover.start_above_epoch((record.goal or record.applied_position).epoch)
     return core
 
 
-async def open_file(
+async def recover_and_open_file(
     actor: str,
-    replay: Callable[[], Awaitable[DatabaseGeneration]],
-    connect: Callable[[DatabaseGeneration], PrimaryFile],
+    replay: Callable[[], Awaitable[DatabaseFileGeneration]],
+    connect: Callable[[DatabaseFileGeneration], PrimaryFile],
     workers: DatabaseWorkers,
     failed: Callable[[StorageFull | Unreachable], None],
-) -> tuple[DatabaseGeneration, PrimaryFile]:
+) -> tuple[DatabaseFileGeneration, PrimaryFile]:
     """Bring the primary's database file up to date with the log and open it, retrying until that succeeds.
 
     Args:
@@ -60,15 +60,15 @@ async def open_file(
         failed: Receives the reason of each failed attempt.
     """
     while True:
-        generation: DatabaseGeneration | None = None
+        generation: DatabaseFileGeneration | None = None
         try:
             generation = await replay()
             opening = workers.run(partial(connect, generation))
-            return generation, await threads.join(opening, discard=PrimaryFile.close)
+            return generation, await threads.await_thread_result(opening, discard=PrimaryFile.close)
         except (StorageFull, Unreachable) as error:
             failed(error)
         except Error as error:  # cold storage denies access, belongs to another system or is corrupt
             if isinstance(error, Corrupt) and generation is not None:
                 generation.invalidate()  # the replay succeeded, so the local file is corrupt
-            failed(Unreachable(actor, f"the database cannot be opened: {describe_problem(error)}"))
+            failed(Unreachable(actor, f"the database cannot be opened: {describe_error_for_status(error)}"))
         await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)

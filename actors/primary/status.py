@@ -6,16 +6,16 @@ import os
 from collections.abc import Sequence
 
 from raylite.actors.cold.upload_schedule import UploadState
-from raylite.actors.core.primary import PrimaryCore
+from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.platform.machine import boottime
 from raylite.policies.quorum import majority
-from raylite.policies.status import BLOCKED_STATE, ActorStatus, Work
+from raylite.policies.status import PRIMARY_BLOCKED_STATE, ActorStatus, Work
 
 
 def primary_status(
     name: str,
     region: str,
-    core: PrimaryCore | None,
+    core: PrimaryStateMachine | None,
     wal_bytes: int,
     uploads: UploadState | None,
     verified_seconds: float | None,
@@ -33,7 +33,7 @@ def primary_status(
     problems = [
         *_list_replication_problems(core, boottime()),
         *other_problems,
-        uploads.problem if uploads else "",
+        uploads.failure_reason if uploads else "",
     ]
     return ActorStatus(
         name,
@@ -42,13 +42,13 @@ def primary_status(
         os.getpid(),
         _describe_state(core),
         core.epoch if core else 0,
-        str(leader.committed) if leader else "",
+        str(leader.commit_position) if leader else "",
         None,
         wal_bytes,
-        answering=leader.voters.responsive_count(boottime()) if leader else 0,
+        answering=leader.voters.responsive_member_count(boottime()) if leader else 0,
         needed=majority(len(core.members.current)) if core else 0,
         problems=tuple(one for one in problems if one),
-        cold=uploads.archived if uploads else "",
+        cold=uploads.archived_bookmark if uploads else "",
         verified_seconds=verified_seconds,
         idle_seconds=idle_seconds,
         members=tuple(one.follower for one in leader.members.current) if leader and knows_members else (),
@@ -56,17 +56,17 @@ def primary_status(
     )
 
 
-def _describe_state(core: PrimaryCore | None) -> str:
+def _describe_state(core: PrimaryStateMachine | None) -> str:
     if core is None:
         return "claiming its directory"
     return (
-        BLOCKED_STATE
+        PRIMARY_BLOCKED_STATE
         if core.takeover.is_blocked_on_absent_members
         else core.phase.name.lower().replace("_", " ")
     )
 
 
-def _describe_takeover_problem(core: PrimaryCore | None) -> str:
+def _describe_takeover_problem(core: PrimaryStateMachine | None) -> str:
     if core is None:
         return "the primary is starting and has not locked its directory yet"
     if core.takeover.conflicting_followers:
@@ -85,25 +85,28 @@ def _describe_takeover_problem(core: PrimaryCore | None) -> str:
     if not core.takeover.is_blocked_on_absent_members:
         return f"waiting briefly for {absent}, because other followers have restarted"
     return (
-        f"the database stays closed to prevent data loss: log entry {core.takeover.required} was committed, but the "
+        "the database stays closed to prevent data loss: log entry "
+        f"{core.takeover.required_position} was committed, but the "
         f"followers that respond do not have it. A disk may have been restored from a snapshot. Start {absent}, or "
         f"accept the loss with `raylite resolve {core.name}`"
     )
 
 
-def _list_replication_problems(core: PrimaryCore | None, now: float) -> list[str]:
+def _list_replication_problems(core: PrimaryStateMachine | None, now: float) -> list[str]:
     if core is None or core.leader is None:
         return [_describe_takeover_problem(core)]
     leader = core.leader
     followers = [(one, one.member.follower) for one in leader.peers.values() if one.member is not None]
-    silent = [name for one, name in followers if not one.is_responsive(now) and not one.conflict]
+    silent = [
+        name for one, name in followers if not one.is_responsive(now) and not one.conflicting_commit_position
+    ]
     lost = [name for one, name in followers if one.has_no_log]
     return [
         *(
             f"data loss: {member.follower} holds committed log entries up to {position} that this database lacks. "
             f"The follower keeps its log and stores no new writes. Run `raylite resolve {core.name}` to save the "
             "follower's data as a SQLite file"
-            for member, position in leader.conflicts.items()
+            for member, position in leader.conflicting_commits.items()
         ),
         *(f"{one} does not respond. Check that its node is running and reachable" for one in silent),
         *(

@@ -16,9 +16,9 @@ from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.opening import StartupGate
 from raylite.actors.primary.restore_job import RestoreJob
 from raylite.actors.scheduler.cursors import Cursor
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.snapshot import Snapshot
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import Fork
@@ -51,46 +51,54 @@ class TimeTravel:
         primary_directory: Callable[[str], Path],
         spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
-        self._database, self._database_id, self._cold = database, database_id, cold
+        self._database_name, self._database_id, self._has_cold_storage = database, database_id, cold
         self._startup_gate, self._get_archive_manager = opening, archive
-        self._get_primary_directory, self._spawn = primary_directory, spawn
+        self._get_primary_directory, self._spawn_task = primary_directory, spawn
 
-    def of(self, database_id: str) -> TimeTravel:
+    def require_database_id(self, database_id: str) -> TimeTravel:
         """Check the database id and return `self`. Raise `DatabaseNotFound` if the id is another database's."""
         if database_id != self._database_id:
-            raise DatabaseNotFound(self._database, self._database_id)
+            raise DatabaseNotFound(self._database_name, self._database_id)
         return self
 
-    async def read(self, query: Query, cursor: Cursor | None = None) -> tuple[Execution, Bookmark]:
+    async def query_past_state(
+        self, query: Query, cursor: Cursor | None = None
+    ) -> tuple[ExecutionResult, Bookmark]:
         """Run a query on the past state at the bookmark `query.at`. Return the result and the parsed bookmark.
 
         See `ArchiveManager.read`.
         """
-        with self._startup_gate.count_as_query(query.database, query.at):
+        with self._startup_gate.track_as_query_in_flight(query.database, query.at):
             goal = Bookmark.parse(query.at)
-            return await self._require_archive().read(query, goal, cursor), goal
+            return await self._require_archive().try_read_on_calling_thread(query, goal, cursor), goal
 
-    async def moment(self, time_us: int) -> str:
-        """Return the bookmark of the database's state at a Unix time in microseconds. See `ArchiveManager.moment`."""
-        await self._startup_gate.wait()
-        return await self._require_archive().moment(time_us)
+    async def bookmark_at_time(self, time_us: int) -> str:
+        """Return the bookmark of the database's state at a Unix time in microseconds.
 
-    async def span(self) -> TimeSpan:
+        See `ArchiveManager.bookmark_at_time`.
+        """
+        await self._startup_gate.wait_until_open()
+        return await self._require_archive().bookmark_at_time(time_us)
+
+    async def restorable_range(self) -> TimeSpan:
         """Return the oldest and the newest state that time travel can read."""
-        await self._startup_gate.wait()
-        return await self._require_archive().span()
+        await self._startup_gate.wait_until_open()
+        return await self._require_archive().restorable_range()
 
     async def prepare(self, bookmark: str) -> Path:
-        """Return a cached file with the database's state at a bookmark. Raises as `ArchiveManager.file` does."""
-        await self._startup_gate.wait()
-        with self._startup_gate.count_as_query(self._database_id, bookmark):
-            return await self._require_archive().file(Bookmark.parse(bookmark))
+        """Return a cached file with the database's state at a bookmark.
+
+        Raises as `ArchiveManager.get_past_state_file` does.
+        """
+        await self._startup_gate.wait_until_open()
+        with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
+            return await self._require_archive().get_past_state_file(Bookmark.parse(bookmark))
 
     async def restore(self, bookmark: str) -> Restored:
         """Restore the database to its state at a bookmark, as one new log entry. Raises as a write does."""
         with closing(RestoreJob(await self.prepare(bookmark), bookmark)) as job:
             _, position = await self._startup_gate.run(self._database_id, job)
-            return Restored(str(position), job.undo)
+            return Restored(str(position), job.undo_bookmark)
 
     async def fork(self, fork_id: str, bookmark: str) -> Fork:
         """Create a fork's first snapshot in cold storage, at a bookmark or, for "", at the current state.
@@ -102,8 +110,8 @@ class TimeTravel:
             BookmarkError: That state is no longer kept.
             Unreachable: Cold storage is unavailable.
         """
-        await self._startup_gate.wait()
-        with self._startup_gate.count_as_query(self._database_id, bookmark):
+        await self._startup_gate.wait_until_open()
+        with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
             taken = await take_snapshot(self._startup_gate, self._database_id, bookmark)
             goal = Bookmark.parse(bookmark) if bookmark else taken.bookmark
             try:
@@ -111,8 +119,8 @@ class TimeTravel:
                     await self._clone_for_fork(fork_id, goal, taken.snapshot)
             finally:
                 taken.snapshot.close()  # before cold storage is asked, which may take long
-            time_us = await self._require_archive().fork(fork_id, goal)
-        return Fork(self._database, str(goal), time_us)
+            time_us = await self._require_archive().create_fork(fork_id, goal)
+        return Fork(self._database_name, str(goal), time_us)
 
     async def _clone_for_fork(self, fork_id: str, goal: Bookmark, snapshot: Snapshot) -> None:
         """Clone the snapshot for the fork's primary, and remove the clone after a while if it is unused.
@@ -120,21 +128,23 @@ class TimeTravel:
         A primary that finds no complete clone builds its file from cold storage.
         """
         primary_directory, base = self._get_primary_directory(fork_id), fork_start_position(fork_id, goal)
-        self._spawn(_remove_unused_clone_later(primary_directory))
+        self._spawn_task(_remove_unused_clone_later(primary_directory))
         with contextlib.suppress(Error, OSError):
-            await threads.run(DatabaseGeneration.seed, primary_directory, fork_id, base, snapshot.clone)
+            await threads.run_in_thread(
+                DatabaseFileGeneration.seed_directory, primary_directory, fork_id, base, snapshot.clone
+            )
 
-    async def take(self) -> BookmarkedSnapshot:
+    async def take_current_snapshot(self) -> BookmarkedSnapshot:
         """Return a snapshot of the database's current state, once that state is committed. The caller closes it."""
-        await self._startup_gate.wait()
+        await self._startup_gate.wait_until_open()
         return await take_snapshot(self._startup_gate, self._database_id, "")
 
-    async def verify(self) -> Verified:
+    async def verify_restore(self) -> Verified:
         """Compare the whole database with a restore from cold storage at the same entry. See `cold.past.verify`.
 
         If the primary's own file turns out to be corrupt, the primary discards it.
         """
-        taken = await self.take()
+        taken = await self.take_current_snapshot()
         try:
             found = await self._require_archive().verify(taken.snapshot, taken.bookmark)
         finally:
@@ -148,16 +158,16 @@ class TimeTravel:
         archive = self._get_archive_manager()
         if archive is not None:
             return archive
-        if not self._cold:
+        if not self._has_cold_storage:
             raise NotAllowed(
                 "using time travel, fork or verify without cold storage",
                 "Restart raylite with cold storage: pass a directory or URL to `raylite up --cold` "
                 "or `raylite.init(cold=...)`.",
             )
-        raise NotPrimary(self._database, 0)
+        raise NotPrimary(self._database_name, 0)
 
 
 async def _remove_unused_clone_later(primary_directory: Path) -> None:
-    await asyncio.sleep(limits.SEED_SECONDS)
+    await asyncio.sleep(limits.UNUSED_FORK_FILE_EXPIRY_SECONDS)
     with contextlib.suppress(OSError):
-        await threads.run(DatabaseGeneration.remove_unused_seed, primary_directory)
+        await threads.run_in_thread(DatabaseFileGeneration.remove_unused_seeded_directory, primary_directory)

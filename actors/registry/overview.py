@@ -8,32 +8,32 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.registry.repair.audit import FollowerAudit, find_missing_logs, followers_of
+from raylite.actors.registry.repair.audit import FollowerLogAudit, find_missing_logs, followers_of
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unavailable
-from raylite.policies.placement.followers import crowded, tolerated_nodes
+from raylite.policies.placement.followers import crowded, tolerated_node_losses
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
-from raylite.policies.status import Overview
-from raylite.policies.system import REGISTRY, FollowerSite
+from raylite.policies.status import SystemOverview
+from raylite.policies.system import REGISTRY_ACTOR_NAME, FollowerLocation
 
 MAX_CHECKED_DATABASES: Final = 100
 """Maximum number of databases whose followers are queried to build an overview, besides the dedicated databases.
 
-For the other databases, the overview uses the results of `FollowerAudit`.
+For the other databases, the overview uses the results of `FollowerLogAudit`.
 """
-_FULL_SCAN_WAIT_SECONDS: Final = 2.0
+_FIRST_AUDIT_WAIT_SECONDS: Final = 2.0
 """Time that an overview waits for a new registry's first audit of all databases' followers."""
 
-Dial = Callable[[str], Awaitable[Connection]]
+DialFollower = Callable[[str], Awaitable[Connection]]
 
 
-class OverviewBuilder:
+class ClusterOverviewBuilder:
     """Builds the overview of the actors that should run and of how many nodes may be lost.
 
     The time that this takes does not depend on the number of databases.
@@ -41,54 +41,62 @@ class OverviewBuilder:
 
     def __init__(
         self,
-        databases: Databases,
+        databases: DatabaseEntryStore,
         surveyor: NodeSurveyor,
         followers: FollowerClient,
-        audit: FollowerAudit,
-        dial: Dial,
+        audit: FollowerLogAudit,
+        dial: DialFollower,
     ) -> None:
-        self._databases, self._surveyor, self._followers = databases, surveyor, followers
-        self._audit, self._dial = audit, dial
-        self._first_page: Sequence[DatabaseEntry] = ()
-        self._total = 0
-        self._has_assumed_zero_tolerance = False
-        self._cached_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
+        self._databases, self._node_surveyor, self._follower_client = databases, surveyor, followers
+        self._follower_audit, self._dial = audit, dial
+        self._first_catalogue_page: Sequence[DatabaseEntry] = ()
+        self._database_count = 0
+        self._has_assumed_no_fault_tolerance = False
+        self._cached_fault_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
 
     @property
-    def problem(self) -> str:
+    def incomplete_audit_warning(self) -> str:
         """A warning if an overview reported no fault tolerance because the first audit is still running, or else ""."""
-        if self._has_assumed_zero_tolerance and not self._audit.first_scan_done.is_set():
+        if self._has_assumed_no_fault_tolerance and not self._follower_audit.first_scan_done.is_set():
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""
 
     async def build(
         self, registry_id: str, members: Members, hosts: Sequence[str], *, has_quorum: bool
-    ) -> Overview:
+    ) -> SystemOverview:
         """Return the actors that should run, and how many nodes may be lost.
 
         Without a quorum, use the last known catalogue, so that the caller can still see which actors are down.
         """
         present, catalogue, awake = (
-            await self._surveyor.sites_on_live_nodes(),
+            await self._node_surveyor.follower_sites_on_live_nodes(),
             self._databases.catalogue,
-            self._databases.awake,
+            self._databases.awake_databases,
         )
         if has_quorum:
             with contextlib.suppress(Unavailable):
-                self._first_page, self._total = (
-                    await catalogue.page("", MAX_CHECKED_DATABASES),
+                self._first_catalogue_page, self._database_count = (
+                    await catalogue.list_page("", MAX_CHECKED_DATABASES),
                     await catalogue.count(),
                 )
-        is_covered = self._total <= len(self._first_page) or await self._wait_for_full_scan()
-        dedicated = [awake.by_name[name] for name in sorted(awake.dedicated)]
-        entries = [one for one in (*self._first_page, *dedicated) if one.members is not None]
-        running = {one.database_id: one.members for one in entries if one.members and not one.asleep}
-        audited = self._audit.holder_sets if self._total > len(self._first_page) else set[frozenset[str]]()
-        asleep = [one for one in entries if one.asleep]
+        is_covered = (
+            self._database_count <= len(self._first_catalogue_page) or await self._wait_for_first_audit()
+        )
+        dedicated = [awake.entries_by_name[name] for name in sorted(awake.dedicated_names)]
+        entries = [one for one in (*self._first_catalogue_page, *dedicated) if one.members is not None]
+        running = {one.database_id: one.members for one in entries if one.members and not one.is_hibernating}
+        audited = (
+            self._follower_audit.log_holder_sets
+            if self._database_count > len(self._first_catalogue_page)
+            else set[frozenset[str]]()
+        )
+        asleep = [one for one in entries if one.is_hibernating]
         found, missing, responding = await asyncio.gather(
-            find_log_holders(self._dial, running | {registry_id: members}),
-            find_missing_logs(self._followers.ask, asleep),
-            self._followers.responding([site.follower for site in present] if audited else ()),
+            find_followers_holding_logs(self._dial, running | {registry_id: members}),
+            find_missing_logs(self._follower_client.send_request, asleep),
+            self._follower_client.find_responsive_followers(
+                [site.follower for site in present] if audited else ()
+            ),
         )
         holder_sets = {frozenset(names) for names in found.values()}
         for entry in asleep:
@@ -97,14 +105,14 @@ class OverviewBuilder:
                 frozenset(one for one, ids in lost if ids is not None and entry.database_id not in ids)
             )
         holder_sets |= {names.intersection(responding) for names in audited}
-        if self._cached_tolerance[0] != (holder_sets, present):
-            self._cached_tolerance = (
+        if self._cached_fault_tolerance[0] != (holder_sets, present):
+            self._cached_fault_tolerance = (
                 (holder_sets, present),
                 await asyncio.to_thread(_fault_tolerance, holder_sets, present),
             )
-        tolerated, is_crowded = self._cached_tolerance[1]
+        tolerated, is_crowded = self._cached_fault_tolerance[1]
         if not is_covered:
-            tolerated, self._has_assumed_zero_tolerance = min(tolerated, 0), True
+            tolerated, self._has_assumed_no_fault_tolerance = min(tolerated, 0), True
 
         # A follower that was replaced everywhere, and whose node is gone, is not missed.
         named = {
@@ -115,33 +123,41 @@ class OverviewBuilder:
         }
         named = named.union((site.follower for site in present), *audited)
         actors = (
-            REGISTRY,
-            *(site.follower for site in self._surveyor.sites if site.follower in named),
+            REGISTRY_ACTOR_NAME,
+            *(site.follower for site in self._node_surveyor.follower_sites if site.follower in named),
             *hosts,
-            *(actor for entry in dedicated for actor in entry.copies),
+            *(actor for entry in dedicated for actor in entry.hosts_of_expected_actors),
         )
-        return Overview(actors, tolerated, max(0, self._total - len(awake.by_name)), is_crowded, awake.hosted)
+        return SystemOverview(
+            actors,
+            tolerated,
+            max(0, self._database_count - len(awake.entries_by_name)),
+            is_crowded,
+            awake.hosted_count,
+        )
 
-    async def _wait_for_full_scan(self) -> bool:
+    async def _wait_for_first_audit(self) -> bool:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_FULL_SCAN_WAIT_SECONDS):
-                await self._audit.first_scan_done.wait()
-        return self._audit.first_scan_done.is_set()
+            async with asyncio.timeout(_FIRST_AUDIT_WAIT_SECONDS):
+                await self._follower_audit.first_scan_done.wait()
+        return self._follower_audit.first_scan_done.is_set()
 
 
 def _fault_tolerance(
-    holder_sets: Collection[frozenset[str]], present: Sequence[FollowerSite]
+    holder_sets: Collection[frozenset[str]], present: Sequence[FollowerLocation]
 ) -> tuple[int, bool]:
     """Return how many nodes may be lost, and whether some database's followers could be spread over more nodes."""
     tolerated = min(
-        tolerated_nodes([site for site in present if site.follower in names], limits.FOLLOWERS)
+        tolerated_node_losses([site for site in present if site.follower in names], limits.FOLLOWERS)
         for names in holder_sets
     )
     whole = (names for names in holder_sets if len(names) == limits.FOLLOWERS)
     return tolerated, any(crowded("", present, names, "", Regions()) for names in whole)
 
 
-async def find_log_holders(dial: Dial, databases: Mapping[str, Members]) -> Mapping[str, set[str]]:
+async def find_followers_holding_logs(
+    dial: DialFollower, databases: Mapping[str, Members]
+) -> Mapping[str, set[str]]:
     """Return by database id the followers that respond, hold the log, and are members according to the newest log.
 
     A follower that has lost its disk or dropped the database is left out. `databases` has the members from the
@@ -153,28 +169,30 @@ async def find_log_holders(dial: Dial, databases: Mapping[str, Members]) -> Mapp
     async def inspect_follower(follower: str) -> None:
         with contextlib.suppress(Error, TimeoutError):
             asked = [database for database, members in databases.items() if _is_member(members, follower)]
-            for found in await asyncio.wait_for(_inspect_logs(dial, follower, asked), limits.STATUS_SECONDS):
+            for found in await asyncio.wait_for(
+                _inspect_logs(dial, follower, asked), limits.STATUS_TIMEOUT_SECONDS
+            ):
                 holder_sets[found.database][follower] = found
 
     await asyncio.gather(*(inspect_follower(one) for one in followers))
-    return {database: _members_by_newest_log(found) for database, found in holder_sets.items()}
+    return {database: _members_according_to_newest_log(found) for database, found in holder_sets.items()}
 
 
 def _is_member(members: Members, follower: str) -> bool:
     return any(one.follower == follower for one in members.current)
 
 
-def _members_by_newest_log(found: Mapping[str, m.LogStatus]) -> set[str]:
+def _members_according_to_newest_log(found: Mapping[str, m.LogStatus]) -> set[str]:
     if not found:
         return set()
     newest = max(found.values(), key=lambda one: (one.tail.epoch, one.tail.sequence)).members
     return {name for name, one in found.items() if Member(name, one.incarnation) in newest.all_members}
 
 
-async def _inspect_logs(dial: Dial, follower: str, databases: Sequence[str]) -> list[m.LogStatus]:
+async def _inspect_logs(dial: DialFollower, follower: str, databases: Sequence[str]) -> list[m.LogStatus]:
     connection = await dial(follower)
     try:
-        calls = (connection.call(m.InspectLog(one), limits.CALL_SECONDS) for one in databases)
+        calls = (connection.call(m.InspectLog(one), limits.ACTOR_CALL_TIMEOUT_SECONDS) for one in databases)
         answers = await asyncio.gather(*calls, return_exceptions=True)
         return [one for one in answers if isinstance(one, m.LogStatus)]
     finally:

@@ -17,12 +17,12 @@ from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.ports.cluster import ActorEnvironment, Cluster
 from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.draining.draining import DrainCoordinator
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
-from raylite.actors.registry.draining.retirement import FollowerRetirement
+from raylite.actors.registry.draining.retirement import DrainingFollowerReplacer
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
@@ -31,15 +31,15 @@ from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
 from raylite.actors.registry.lifecycle.hibernation import Hibernator
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
-from raylite.actors.registry.overview import OverviewBuilder
+from raylite.actors.registry.overview import ClusterOverviewBuilder
 from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.moves import DatabaseMover
-from raylite.actors.registry.placement.reconciler import Reconciler
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
-from raylite.actors.registry.placement.versions import MessageVersions
-from raylite.actors.registry.repair.audit import FollowerAudit, followers_of
+from raylite.actors.registry.placement.versions import MessageVersionCounter
+from raylite.actors.registry.repair.audit import FollowerLogAudit, followers_of
 from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reports import FailureReportHandler
 from raylite.actors.registry.supervision.liveness import FailureDetector
@@ -61,22 +61,22 @@ from raylite.policies.errors import (
     UnsupportedVersion,
 )
 from raylite.policies.hosting import HostReport, PlacementMode
-from raylite.policies.names import database_name
-from raylite.policies.placement.followers import crowded, primary_region
-from raylite.policies.placement.replication import Replication
+from raylite.policies.names import checked_database_name
+from raylite.policies.placement.followers import choose_primary_region, crowded
+from raylite.policies.placement.replication import ReplicationSetting
 from raylite.policies.quorum import Member, Members
-from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
+from raylite.policies.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
 from raylite.policies.status import (
     ActorStatus,
+    DatabaseFileCheck,
     DrainStatus,
-    FileCheck,
-    Overview,
     QueryInFlight,
     StatementTotals,
+    SystemOverview,
 )
 from raylite.policies.system import (
     REGISTRY_DATABASE,
-    FollowerSite,
+    FollowerLocation,
     PrimaryConfig,
     Settings,
 )
@@ -89,12 +89,12 @@ CATALOGUE_OPEN_SECONDS: Final = 30.0
 class Registry:
     """The control plane. Its public coroutine methods are Ray calls.
 
-    A change commits to the catalogue first. The `Reconciler` then makes the cluster match.
+    A change commits to the catalogue first. The `DatabaseActorReconciler` then makes the cluster match.
 
     Args:
         config: The configuration of the catalogue's primary.
         settings: The system's settings.
-        surroundings: The cluster as an actor sees it.
+        environment: The cluster as an actor sees it.
         cluster: Starts, stops and calls actors.
         sites: Where the followers run.
         rebuilt: See `SystemRecord`.
@@ -104,34 +104,40 @@ class Registry:
         self,
         config: PrimaryConfig,
         settings: Settings,
-        surroundings: ActorEnvironment,
+        environment: ActorEnvironment,
         cluster: Cluster,
-        sites: Sequence[FollowerSite],
-        rebuilt: Rebuilt | None = None,
+        sites: Sequence[FollowerLocation],
+        rebuilt: RecoveryPoint | None = None,
     ) -> None:
         self.primary = primary = CataloguePrimary(
-            config, settings, surroundings, self, self._open, self._collect_problems
+            config, settings, environment, self, self._open_catalogue, self._collect_problems
         )
-        self._id, self._settings, self._cluster = config.database_id, settings, cluster
-        self._was_never_rebuilt, spawn = rebuilt is None, primary.spawn
-        self._catalogue = catalogue = Catalogue(self._id, primary.execute)
-        self._tokens = TokenStore(catalogue.run)
-        self._versions = MessageVersions()
-        self._databases = databases = Databases(catalogue, self._on_write_in_doubt)
-        self._awake_databases = databases.awake
+        self._catalogue_database_id, self._settings, self._cluster = config.database_id, settings, cluster
+        self._was_catalogue_never_rebuilt, spawn = rebuilt is None, primary.spawn
+        self._catalogue = catalogue = Catalogue(self._catalogue_database_id, primary.execute)
+        self._token_store = TokenStore(catalogue.run)
+        self._message_versions = MessageVersionCounter()
+        self._databases = databases = DatabaseEntryStore(catalogue, self._on_write_in_doubt)
+        self._awake_databases = databases.awake_databases
 
-        self._surveyor = surveyor = NodeSurveyor(cluster, sites, settings.virtual)
+        self._node_surveyor = surveyor = NodeSurveyor(cluster, sites, settings.virtual)
         # A takeover waits out the previous primary's lease. Allow time for a second attempt.
-        open_seconds = limits.START_SECONDS + 2 * extra_takeover_seconds(settings.config)
-        detector = FailureDetector(cluster, lambda: surveyor.sites, open_seconds)
-        self._route_publisher = RoutePublisher(self._awake_databases, cluster, self._versions, detector)
-        self._followers = followers = FollowerClient(primary.ask_once, primary.dial, self._id)
-        self._bootstrapper = bootstrapper = LogBootstrapper(followers, surveyor, settings.regions)
-        self._rebuilding = DatabaseRebuilder(catalogue, settings, self._id, rebuilt, followers.ask)
+        open_seconds = limits.ACTOR_START_TIMEOUT_SECONDS + 2 * extra_takeover_seconds(settings.config)
+        detector = FailureDetector(cluster, lambda: surveyor.follower_sites, open_seconds)
+        self._route_publisher = RoutePublisher(
+            self._awake_databases, cluster, self._message_versions, detector
+        )
+        self._follower_client = followers = FollowerClient(
+            primary.request_over_new_connection, primary.dial, self._catalogue_database_id
+        )
+        self._log_bootstrapper = bootstrapper = LogBootstrapper(followers, surveyor, settings.regions)
+        self._database_rebuilder = DatabaseRebuilder(
+            catalogue, settings, self._catalogue_database_id, rebuilt, followers.send_request
+        )
         self._hosts = hosts = HostPool(
             cluster,
             databases,
-            self._versions,
+            self._message_versions,
             surveyor,
             followers,
             detector,
@@ -140,72 +146,89 @@ class Registry:
             self._on_host_report,
             self._unclosable_guests,
         )
-        self._reconciler = reconciler = Reconciler(
+        self._reconciler = reconciler = DatabaseActorReconciler(
             databases,
             cluster,
             hosts,
             surveyor,
             bootstrapper,
-            self._rebuilding,
+            self._database_rebuilder,
             self._route_publisher,
             settings.config,
             spawn,
         )
 
-        self._waker = DatabaseWaker(databases, reconciler, spawn)
-        self._audit = FollowerAudit(
-            catalogue.page, self._present_followers, followers.ask, self._repair, self._max_repairs
+        self._database_waker = DatabaseWaker(databases, reconciler, spawn)
+        self._follower_audit = FollowerLogAudit(
+            catalogue.list_page,
+            self._followers_on_live_nodes,
+            followers.send_request,
+            self._repair_membership,
+            self._max_concurrent_repairs,
         )
-        self._hibernation = Hibernator(
-            databases, reconciler, cluster, settings.hibernate_seconds, spawn, self._audit.add_holder_set
+        self._hibernator = Hibernator(
+            databases,
+            reconciler,
+            cluster,
+            settings.hibernate_seconds,
+            spawn,
+            self._follower_audit.add_log_holder_set,
         )
         self._membership_repair = MembershipRepair(
-            databases, cluster, bootstrapper, self._waker, self._hibernation, spawn
+            databases, cluster, bootstrapper, self._database_waker, self._hibernator, spawn
         )
         moves = DatabaseMover(databases, reconciler, hosts, cluster)
-        self._balancer = PlacementBalancer(databases, moves, cluster, surveyor, settings.config, spawn)
+        self._placement_balancer = PlacementBalancer(
+            databases, moves, cluster, surveyor, settings.config, spawn
+        )
         supervision = ActorSupervisor(
             cluster,
             primary_config,
-            followers.inspect,
+            followers.inspect_log,
             detector,
             databases.lock_entry,
             bootstrapper.bootstrap,
             config=settings.config,
         )
-        self._failure_reports = FailureReportHandler(
+        self._failure_report_handler = FailureReportHandler(
             databases, reconciler, supervision, self._membership_repair, self.lookup
         )
-        self._deleter = DatabaseDeleter(
+        self._database_deleter = DatabaseDeleter(
             databases, reconciler, cluster, primary.time_us, cold=bool(settings.cold)
         )
-        self._follower_removal = FollowerDataRemover(catalogue, followers.ask, cold=bool(settings.cold))
-        self._cold_removal = ColdStorageRemover(
+        self._follower_data_remover = FollowerDataRemover(
+            catalogue, followers.send_request, cold=bool(settings.cold)
+        )
+        self._cold_storage_remover = ColdStorageRemover(
             catalogue,
-            self._follower_removal,
+            self._follower_data_remover,
             settings,
             primary.time_us,
-            is_foreign=primary.has_foreign_archive,
+            is_foreign=primary.has_conflicting_archive,
         )
-        self._overview_builder = OverviewBuilder(databases, surveyor, followers, self._audit, primary.dial)
+        self._overview_builder = ClusterOverviewBuilder(
+            databases, surveyor, followers, self._follower_audit, primary.dial
+        )
 
-        self._is_open, self._open_attempted = False, asyncio.Event()
-        self._open_error: StorageFull | UnsupportedVersion | None = None
+        self._is_catalogue_open, self._catalogue_open_attempted = False, asyncio.Event()
+        self._catalogue_open_error: StorageFull | UnsupportedVersion | None = None
         self._undelete_lock, self._recovery_lock = asyncio.Lock(), asyncio.Lock()
         self._periodic_checks = PeriodicChecks(
-            databases, reconciler, surveyor, self._route_publisher, self._follower_removal, spawn
+            databases, reconciler, surveyor, self._route_publisher, self._follower_data_remover, spawn
         )
-        self._drains = DrainCoordinator(
+        self._drain_coordinator = DrainCoordinator(
             primary,
             surveyor,
             NodeEvacuator(databases, moves, hosts, surveyor, self._route_publisher, cluster, settings, spawn),
-            FollowerRetirement(primary, databases, surveyor, self._waker, self._hibernation, cluster),
-            self._audit,
+            DrainingFollowerReplacer(
+                primary, databases, surveyor, self._database_waker, self._hibernator, cluster
+            ),
+            self._follower_audit,
             cluster,
             settings,
-            self._periodic_checks.request_survey,
+            self._periodic_checks.request_node_check,
         )
-        spawn(self._periodic_checks.survey())
+        spawn(self._periodic_checks.run_node_checks())
 
     def __repr__(self) -> str:
         return repr(self.primary)
@@ -216,7 +239,7 @@ class Registry:
 
     async def stop(self) -> None:
         """Stop the background tasks and the catalogue's primary. Other actors keep running."""
-        self._followers.close()
+        self._follower_client.close()
         await self.primary.stop()
 
     # Startup and background tasks
@@ -226,20 +249,20 @@ class Registry:
 
         If the catalogue has no quorum, wait a limited time for one, because killed followers restart quickly.
         """
-        await self._wait_until_open()
+        await self._wait_until_catalogue_open()
         until = boottime() + limits.CONFIRM_SECONDS
         while not self.primary.has_quorum() and boottime() < until:  # noqa: ASYNC110 - no event marks a quorum
-            await asyncio.sleep(limits.RETRY_SECONDS)
+            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
         return self.primary.epoch
 
-    async def _wait_until_open(self) -> None:
+    async def _wait_until_catalogue_open(self) -> None:
         try:
             async with asyncio.timeout(
                 CATALOGUE_OPEN_SECONDS + extra_takeover_seconds(self._settings.config)
             ):
-                await self._open_attempted.wait()
+                await self._catalogue_open_attempted.wait()
         except TimeoutError:
-            found = self._rebuilding.problem or "; ".join((await self.status()).problems)
+            found = self._database_rebuilder.last_error_message or "; ".join((await self.status()).problems)
             doing = found or (
                 "the registry is still starting"
                 if self.primary.replicator
@@ -248,84 +271,91 @@ class Registry:
             raise Unreachable(
                 "the registry", f"the catalogue of databases is not open yet ({doing})"
             ) from None
-        if self._open_error is not None:
-            raise self._open_error.with_traceback(None)
+        if self._catalogue_open_error is not None:
+            raise self._catalogue_open_error.with_traceback(None)
 
-    async def _open(self) -> None:
+    async def _open_catalogue(self) -> None:
         while True:
             try:
                 await self._catalogue.migrate()
-                await self._rebuilding.run()
-                await self._databases.load()
+                await self._database_rebuilder.run()
+                await self._databases.load_awake_databases()
                 break
             except NoQuorum:  # followers have gone since the takeover
-                await asyncio.sleep(limits.RETRY_SECONDS)
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
             except (
                 StorageFull,
                 UnsupportedVersion,
             ) as error:  # a restart would not help, so tell callers why
-                self._open_error = error
-                self._open_attempted.set()
+                self._catalogue_open_error = error
+                self._catalogue_open_attempted.set()
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
-        self._versions.epoch = self.primary.epoch
+        self._message_versions.epoch = self.primary.epoch
         await self._reconciler.adopt_running_actors()
-        self._is_open, self._open_error = True, None
-        self._open_attempted.set()
+        self._is_catalogue_open, self._catalogue_open_error = True, None
+        self._catalogue_open_attempted.set()
         self._periodic_checks.on_catalogue_open()
         for task in (
             self._route_publisher.run(),
-            self._balancer.run(),
-            self._periodic_checks.run_follower_removal(self.primary.time_us),
-            self._cold_removal.run(),
-            self._audit.run(),
-            self._drains.run(),
+            self._placement_balancer.run(),
+            self._periodic_checks.run_follower_data_removal(self.primary.time_us),
+            self._cold_storage_remover.run(),
+            self._follower_audit.run(),
+            self._drain_coordinator.run(),
         ):
             self.primary.spawn(task)
 
     def _collect_problems(self) -> tuple[str, ...]:
-        error = self._open_error
+        error = self._catalogue_open_error
         unopened = f"cannot open the catalogue: {error.summary}. {error.advice}" if error else ""
-        own = (unopened, self._rebuilding.problem, self._cold_removal.problem, self._overview_builder.problem)
-        return (*filter(None, own), *self._surveyor.problems, *self._reconciler.problems)
+        own = (
+            unopened,
+            self._database_rebuilder.last_error_message,
+            self._cold_storage_remover.last_error_message,
+            self._overview_builder.incomplete_audit_warning,
+        )
+        return (*filter(None, own), *self._node_surveyor.problems, *self._reconciler.problems)
 
     def _on_write_in_doubt(self, name: str) -> None:
-        self._reconciler.schedule(name)
-        self._balancer.check_placement(name)
+        self._reconciler.schedule_reconcile(name)
+        self._placement_balancer.schedule_placement_check(name)
 
     def _on_host_report(self, host: HostSupervisor, report: HostReport) -> None:
-        self._balancer.on_host_report(host, report)
-        self._hibernation.on_host_report(host.name, report)
+        self._placement_balancer.on_host_report(host, report)
+        self._hibernator.on_host_report(host.name, report)
 
     def _unclosable_guests(self, host: str) -> tuple[str, ...]:
-        return self._hibernation.unclosable_guests(host)
+        return self._hibernator.unclosable_guests(host)
 
-    async def _repair(self, entry: DatabaseEntry, gone: str) -> None:
+    async def _repair_membership(self, entry: DatabaseEntry, gone: str) -> None:
         await self._membership_repair.repair(entry, gone)
 
-    async def _max_repairs(self) -> int:
-        return limits.REPAIR_WAKES_PER_NODE * max(1, len(await self._surveyor.serving_nodes(cached=True)))
+    async def _max_concurrent_repairs(self) -> int:
+        return limits.MAX_WAKES_FOR_REPAIR_PER_NODE * max(
+            1, len(await self._node_surveyor.nodes_for_actors(cached=True))
+        )
 
-    async def _present_followers(self) -> set[str]:
-        return {site.follower for site in await self._surveyor.sites_on_live_nodes()}
+    async def _followers_on_live_nodes(self) -> set[str]:
+        return {site.follower for site in await self._node_surveyor.follower_sites_on_live_nodes()}
 
     # Reading the catalogue
 
     async def lookup(self, name: str) -> DatabaseEntry:
         """Return the database with this id or name, and finish its creation if needed. Raises `DatabaseNotFound`."""
         await self.ready()
-        entry = await self._catalogue.resolve(name)
+        entry = await self._catalogue.get_by_id_or_name(name)
         if entry.members is not None:
             return entry
         async with self._databases.lock_entry(entry) as entry:
             if entry.state is not DatabaseState.RECOVERING:
-                return await self._reconciler.ensure_log(entry)
+                return await self._reconciler.ensure_log_bootstrapped(entry)
             await self._reconciler.reconcile(entry.name)
             return await self._databases.get(entry.name)
 
     async def databases(self) -> list[DatabaseEntry]:
         """Return all databases, sorted by name. Use `page` if there may be many."""
         await self.ready()
-        return await self._catalogue.all()
+        return await self._catalogue.list_databases()
 
     async def page(
         self, pattern: str, after: str, limit: int, offset: int = 0, awake: bool = False
@@ -335,32 +365,32 @@ class Registry:
         An empty pattern matches every name. `offset` skips matches, and `awake` leaves out hibernating databases.
         """
         await self.ready()
-        entries = await self._catalogue.page(
+        entries = await self._catalogue.list_page(
             after, max(0, limit), pattern=pattern, offset=offset, awake=awake
         )
         return DatabasePage(tuple(entries), await self._catalogue.count(pattern, awake=awake))
 
     async def locate(self, actor: str) -> str:
         """Return the host of a primary or replica, or "" if it is not hosted. This needs no quorum."""
-        await self._wait_until_open()
+        await self._wait_until_catalogue_open()
         return self._awake_databases.host_of(actor)
 
     async def locate_all(self, actors: Sequence[str]) -> list[str]:
         """Return the host of each primary or replica, or "" for one that is not hosted."""
-        await self._wait_until_open()
+        await self._wait_until_catalogue_open()
         return [self._awake_databases.host_of(actor) for actor in actors]
 
-    async def overview(self) -> Overview:
+    async def overview(self) -> SystemOverview:
         """Return the actors that should run, and how many nodes may be lost."""
         if has_quorum := self.primary.has_quorum():
             try:
-                await self._wait_until_open()
+                await self._wait_until_catalogue_open()
             except Unreachable:  # the caller wants to know which actors are down
                 has_quorum = False
         overview = await self._overview_builder.build(
-            self._id, self.primary.members, self._hosts.names, has_quorum=has_quorum
+            self._catalogue_database_id, self.primary.members, self._hosts.names, has_quorum=has_quorum
         )
-        return self._drains.add_to_overview(overview)
+        return self._drain_coordinator.add_to_overview(overview)
 
     # Changing databases
 
@@ -394,30 +424,36 @@ class Registry:
             InvalidName: The name, the hint or a region of `replication` is invalid.
             Unreachable: Too few followers respond.
         """
-        database_name(name)
+        checked_database_name(name)
         mode = PlacementMode.parse(placement)
         await self.ready()
-        await self._surveyor.cover_regions((location_hint, *Replication.parse(replication).regions))
-        regions = await self._surveyor.regions(cached=True)
+        await self._node_surveyor.ensure_followers_in_regions(
+            (location_hint, *ReplicationSetting.parse(replication).regions)
+        )
+        regions = await self._node_surveyor.regions(cached=True)
         if (location_hint or near) not in ("", *regions):  # its first node may have just joined
-            regions = await self._surveyor.regions()
-        region = primary_region(location_hint or None, near, regions, self._settings.regions) or regions[0]
-        replicas = Replication.parse(replication).wanted(regions)
+            regions = await self._node_surveyor.regions()
+        region = (
+            choose_primary_region(location_hint or None, near, regions, self._settings.regions) or regions[0]
+        )
+        replicas = ReplicationSetting.parse(replication).wanted_replica_regions(regions)
         entry = DatabaseEntry(
             database_id or token_hex(16), name, None, region, replicas, replication, wall_us(), fork,
-            asleep=True, placement=mode.value, state=DatabaseState.CREATING,
+            is_hibernating=True, placement=mode.value, state=DatabaseState.CREATING,
         )  # fmt: skip
-        async with self._databases.locked(name):
+        async with self._databases.lock_name(name):
             if await self._catalogue.find_by_name(name):  # before followers create logs for it
                 raise DatabaseExists(name)
             try:
-                entry = msgspec.structs.replace(entry, members=await self._bootstrapper.join(entry))
+                entry = msgspec.structs.replace(
+                    entry, members=await self._log_bootstrapper.choose_and_join_followers(entry)
+                )
             except Unreachable:
                 await self._catalogue.insert(entry, former)
                 raise
             await self._catalogue.insert(entry, former)
-            self._audit.add_holder_set(entry.members)
-            await self._bootstrapper.bootstrap(entry)
+            self._follower_audit.add_log_holder_set(entry.members)
+            await self._log_bootstrapper.bootstrap(entry)
         if fork is not None:
             with contextlib.suppress(Error):  # the fork exists, and its first query waits for the wake
                 return await self.wake(name)
@@ -442,13 +478,13 @@ class Registry:
             Unreachable: The database must wait for its turn, or may have been started.
         """
         await self.ready()
-        return await self._waker.wake(name)
+        return await self._database_waker.wake(name)
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
         """Hibernate a database at its idle primary's request, and return whether it hibernated."""
         await self.ready()
-        entry = self._awake_databases.by_id(database_id)
-        if entry is None or not await self._hibernation.hibernate_if_idle(entry):
+        entry = self._awake_databases.find_by_id(database_id)
+        if entry is None or not await self._hibernator.hibernate_if_idle(entry):
             return False
         await self._route_publisher.flush()
         return True
@@ -461,12 +497,14 @@ class Registry:
             InvalidName: A region is invalid.
         """
         await self.ready()
-        await self._surveyor.cover_regions(Replication.parse(replication).regions)
-        replicas = Replication.parse(replication).wanted(await self._surveyor.regions())
-        async with self._databases.locked(name):
+        await self._node_surveyor.ensure_followers_in_regions(ReplicationSetting.parse(replication).regions)
+        replicas = ReplicationSetting.parse(replication).wanted_replica_regions(
+            await self._node_surveyor.regions()
+        )
+        async with self._databases.lock_name(name):
             entry = await self._databases.get(name, database_id)
-            changed = msgspec.structs.replace(entry, replication=replication, replicas=replicas)
-            await self._databases.commit(changed.with_hosts(entry.hosts))
+            changed = msgspec.structs.replace(entry, replication=replication, replica_regions=replicas)
+            await self._databases.commit_entry(changed.with_hosts(entry.hosts_by_actor))
             with contextlib.suppress(Error):  # it goes on in the background
                 await self._reconciler.reconcile(name)
             entry = await self._databases.get(name)
@@ -481,10 +519,10 @@ class Registry:
         """
         mode = PlacementMode.parse(placement)
         await self.ready()
-        async with self._databases.locked(name):
+        async with self._databases.lock_name(name):
             entry = await self._databases.get(name, database_id)
-            entry = await self._databases.commit(msgspec.structs.replace(entry, placement=mode.value))
-        self._balancer.check_placement(name)
+            entry = await self._databases.commit_entry(msgspec.structs.replace(entry, placement=mode.value))
+        self._placement_balancer.schedule_placement_check(name)
         return entry
 
     async def open_replica(self, name: str, region: str) -> None:
@@ -493,9 +531,9 @@ class Registry:
         Do nothing if the database has no on-demand replica in that region.
         """
         await self.ready()
-        if (entry := self._databases.active(name)) and region in entry.on_demand:
-            async with self._databases.locked(name):
-                if (entry := self._databases.active(name)) and region in entry.on_demand:
+        if (entry := self._databases.find_active(name)) and region in entry.on_demand_regions:
+            async with self._databases.lock_name(name):
+                if (entry := self._databases.find_active(name)) and region in entry.on_demand_regions:
                     await self._reconciler.open_replica(entry, region)
 
     async def delete(self, name: str, database_id: str = "") -> None:
@@ -506,9 +544,9 @@ class Registry:
         """
         await self.ready()
         try:
-            await self._deleter.delete(name, database_id)
+            await self._database_deleter.delete(name, database_id)
         finally:
-            self._periodic_checks.on_deletion()
+            self._periodic_checks.on_database_deleted()
         await self._route_publisher.flush()
 
     async def undelete(self, name: str, new_name: str = "") -> DatabaseEntry:
@@ -532,11 +570,11 @@ class Registry:
                         "That database has not been deleted. To copy it under a new name, use `raylite fork`.",
                     )
                 return entry
-            name = database_name(new_name or former.name)
+            name = checked_database_name(new_name or former.name)
             if await self._catalogue.find_by_name(name):
                 raise DatabaseExists(name)
-            new_id, former_id = token_hex(16), former.deleted.database_id
-            fork = await self._cold_removal.fork(former, new_id)
+            new_id, former_id = token_hex(16), former.tombstone.database_id
+            fork = await self._cold_storage_remover.fork_deleted_database(former, new_id)
             return await self.create(
                 name, former.region, "", former.replication, new_id, fork, former_id, former.placement
             )
@@ -552,21 +590,21 @@ class Registry:
         """
         await self.ready()
         async with self._recovery_lock:  # one recovery would drop what another has rescued
-            seen, present = await self._catalogue.get(name), await self._present_followers()
-            rebuilt = await self._rebuilding.choose_recovery_point(seen, present, gone)
+            seen, present = await self._catalogue.get_by_name(name), await self._followers_on_live_nodes()
+            rebuilt = await self._database_rebuilder.choose_recovery_point(seen, present, gone)
             async with self._databases.lock_entry(seen) as entry:
                 # A database that was being created may have looked lost, so check again under its lock.
-                await self._rebuilding.inspect_remaining_logs(entry, present, gone)
-                await self._databases.rebuild(entry, rebuilt)
+                await self._database_rebuilder.inspect_surviving_logs(entry, present, gone)
+                await self._databases.record_rebuild(entry, rebuilt)
                 with contextlib.suppress(Error):  # it goes on in the background
                     await self._reconciler.reconcile(name)
-                    await self._reconciler.ensure_log(await self._databases.get(name))
+                    await self._reconciler.ensure_log_bootstrapped(await self._databases.get(name))
         return RebuiltDatabase(name, seen.database_id, rebuilt)
 
-    async def recovered(self) -> Recovery:
+    async def recovered(self) -> RecoveryReport:
         """Return the databases that were rebuilt from cold storage, each with the last log entry that was recovered."""
         await self.ready()
-        return await self._rebuilding.report()
+        return await self._database_rebuilder.build_recovery_report()
 
     async def publish(self) -> None:
         """Send the whole routing table to the routing actor, which has none after its restart."""
@@ -578,17 +616,17 @@ class Registry:
     async def add_token(self, token: Token) -> None:
         """Store a new token. Raises `NotAllowed` if its name is taken, or if there are too many tokens."""
         await self.ready()
-        await self._tokens.add(token)
+        await self._token_store.add(token)
 
     async def tokens(self) -> list[Token]:
         """Return all tokens, sorted by name."""
         await self.ready()
-        return await self._tokens.all()
+        return await self._token_store.all()
 
     async def revoke_token(self, name: str) -> None:
         """Delete the token with this name. Raises `NotAllowed` if there is none."""
         await self.ready()
-        await self._tokens.revoke(name)
+        await self._token_store.revoke(name)
 
     # Draining
 
@@ -599,62 +637,67 @@ class Registry:
             NotAllowed: raylite has no other node.
         """
         await self.ready()
-        return await self._drains.request(node)
+        return await self._drain_coordinator.start_drain(node)
 
     async def drain_status(self, node: str) -> DrainStatus | None:
         """Return the progress of a node's drain, or None for a live node that does not drain."""
         await self.ready()
-        return await self._drains.status(node)
+        return await self._drain_coordinator.status(node)
 
     async def undrain(self, node: str) -> None:
         """Let raylite use a node again. Safe to repeat. Raises `NotAllowed` if Ray drains the node."""
         await self.ready()
-        await self._drains.undo(node)
+        await self._drain_coordinator.undo_drain(node)
 
     # Failure reports
 
-    async def report_missing(self, name: str) -> bool:
+    async def report_primary_missing(self, name: str) -> bool:
         """Handle a report that a database's primary is unreachable. Return whether the primary was replaced."""
-        await self._wait_until_open()
-        return await self._failure_reports.on_primary_missing(name)
+        await self._wait_until_catalogue_open()
+        return await self._failure_report_handler.on_primary_missing(name)
 
-    async def report_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
+    async def report_unresponsive_primaries(self, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
-        if not self._is_open:
+        if not self._is_catalogue_open:
             raise Unreachable("the registry", "the catalogue of databases is not open yet")
-        return await self._failure_reports.on_primaries_silent(
-            [one for one in database_ids if one != self._id]
+        return await self._failure_report_handler.on_primaries_silent(
+            [one for one in database_ids if one != self._catalogue_database_id]
         )
 
-    async def report_lost(self, replica: str) -> bool:
+    async def report_unresponsive_replica(self, replica: str) -> bool:
         """Handle a report that a replica has long been silent. Return whether the replica was replaced."""
-        await self._wait_until_open()
-        return await self._failure_reports.on_replica_lost(replica)
+        await self._wait_until_catalogue_open()
+        return await self._failure_report_handler.on_replica_lost(replica)
 
     # Followers
 
-    async def substitute(self, database_id: str, beside: Sequence[str], without: Sequence[str]) -> str:
-        """Choose a follower to replace a member of a database, or return "". See `Registrar.substitute`."""
+    async def choose_replacement_follower(
+        self, database_id: str, beside: Sequence[str], without: Sequence[str]
+    ) -> str:
+        """Choose a follower to replace a member of a database, or return "".
+
+        See `InternalRegistryMethods.choose_replacement_follower`.
+        """
         await self.ready()
-        entry = await self._find(database_id)
+        entry = await self._find_database(database_id)
         near = entry.region if entry else self.primary.region
-        return await self._bootstrapper.choose_replacement(database_id, near, beside, without)
+        return await self._log_bootstrapper.choose_replacement_follower(database_id, near, beside, without)
 
     async def record_members(self, database_id: str, members: Members) -> None:
-        """Record a database's members after a membership change. See `Registrar.record_members`."""
+        """Record a database's members after a membership change. See `InternalRegistryMethods.record_members`."""
         await self.ready()
-        if database_id == self._id:
-            await self._cluster.note_registry_members(members)
+        if database_id == self._catalogue_database_id:
+            await self._cluster.store_registry_members(members)
         else:
             await self._databases.record_members(database_id, members)
-            self._audit.add_holder_set(members)
+            self._follower_audit.add_log_holder_set(members)
 
     async def members_of(self, database_id: str) -> Members | None:
         """Return a database's recorded members, or None. For the catalogue's database, return every follower."""
-        if database_id == self._id:
-            return Members(tuple(Member(site.follower, "") for site in self._surveyor.sites))
+        if database_id == self._catalogue_database_id:
+            return Members(tuple(Member(site.follower, "") for site in self._node_surveyor.follower_sites))
         await self.ready()
-        entry = await self._find(database_id)
+        entry = await self._find_database(database_id)
         return entry.members if entry else None
 
     async def former_memberships(self, follower: str, database_ids: Sequence[str]) -> tuple[str, ...]:
@@ -662,32 +705,34 @@ class Registry:
         await self.ready()
 
         async def is_former(database_id: str) -> bool:
-            if database_id == self._id:
+            if database_id == self._catalogue_database_id:
                 members = (await self.status()).members
                 return bool(members) and follower not in members
-            entry = await self._find(database_id)
+            entry = await self._find_database(database_id)
             if entry is None:  # it is deleted, unless a rebuilt catalogue has lost it
-                return self._was_never_rebuilt
-            if entry.asleep and follower in followers_of(entry.members):  # it missed the last compaction
-                self._audit.uncompacted_ids.add(database_id)
+                return self._was_catalogue_never_rebuilt
+            if entry.is_hibernating and follower in followers_of(
+                entry.members
+            ):  # it missed the last compaction
+                self._follower_audit.uncompacted_database_ids.add(database_id)
             return await self._membership_repair.is_former_member(follower, entry)
 
         found = await asyncio.gather(*map(is_former, database_ids), return_exceptions=True)
         return tuple(one for one, former in zip(database_ids, found, strict=True) if former is True)
 
-    async def take_nodes(self) -> list[str]:
+    async def expand_to_more_nodes(self) -> list[str]:
         """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers."""
         await self.ready()
-        return await self._surveyor.take_nodes()
+        return await self._node_surveyor.expand_to_more_nodes()
 
-    async def crowded(self) -> dict[str, tuple[str, ...]]:
+    async def find_colocated_followers(self) -> dict[str, tuple[str, ...]]:
         """Return, by database name, the followers that should be replaced to spread the database over more nodes.
 
         See `placement.crowded`.
         """
         known = {REGISTRY_DATABASE: (followers_of(self.primary.members), self.primary.region)}
         known |= {one.name: (followers_of(one.members), one.region) for one in await self.databases()}
-        present, regions = await self._surveyor.sites_on_live_nodes(), self._settings.regions
+        present, regions = await self._node_surveyor.follower_sites_on_live_nodes(), self._settings.regions
 
         def find() -> dict[str, tuple[str, ...]]:
             found = (
@@ -697,8 +742,8 @@ class Registry:
 
         return await asyncio.to_thread(find)
 
-    async def _find(self, database_id: str) -> DatabaseEntry | None:
-        return self._awake_databases.by_id(database_id) or await self._catalogue.find(database_id)
+    async def _find_database(self, database_id: str) -> DatabaseEntry | None:
+        return self._awake_databases.find_by_id(database_id) or await self._catalogue.find_by_id(database_id)
 
     # The calls that tools make on every primary, which go to the catalogue's
 
@@ -738,7 +783,7 @@ class Registry:
         """Cancel one of the catalogue's queries. See `Primary.cancel`."""
         await self.primary.cancel(number)
 
-    async def check(self) -> FileCheck:
+    async def check(self) -> DatabaseFileCheck:
         """Check the integrity of the catalogue's database file. See `Primary.check`."""
         return await self.primary.check()
 
@@ -754,10 +799,10 @@ class Registry:
         """Replace one of the catalogue's followers. See `Primary.replace_follower`."""
         return await self.primary.replace_follower(follower, other)
 
-    async def resolve_followers(self, others: Sequence[str]) -> list[str]:
-        """Accept the loss of entries that the catalogue's log lacks. See `Primary.resolve_followers`."""
-        return await self.primary.resolve_followers(others)
+    async def resolve_follower_conflicts(self, others: Sequence[str]) -> list[str]:
+        """Accept the loss of entries that the catalogue's log lacks. See `Primary.resolve_follower_conflicts`."""
+        return await self.primary.resolve_follower_conflicts(others)
 
-    async def resolve_cold_storage(self, take: bool) -> list[str]:
-        """Resolve a conflict between the catalogue and cold storage. See `Primary.resolve_cold_storage`."""
-        return await self.primary.resolve_cold_storage(take)
+    async def resolve_cold_storage_conflict(self, take: bool) -> list[str]:
+        """Resolve a conflict between the catalogue and cold storage. See `Primary.resolve_cold_storage_conflict`."""
+        return await self.primary.resolve_cold_storage_conflict(take)

@@ -25,13 +25,13 @@ from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.read_pool import ReadOutcomeHandler, ReadPool, WriterCounters
 from raylite.actors.scheduler.workers import DatabaseWorkers, JobQueue
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, check_file
+from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_database_file
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, StorageFull, Unreachable
-from raylite.policies.status import FileCheck
+from raylite.policies.status import DatabaseFileCheck
 from raylite.policies.system import Settings
 
 MAX_INLINE_APPLY_BYTES: Final = 64 << 10
@@ -40,7 +40,7 @@ MAX_INLINE_APPLY_BYTES: Final = 64 << 10
 Up to this size, applying them costs less than handing them to a thread.
 """
 
-CheckHistory = Callable[[Bookmark], Awaitable[Bookmark | None]]
+PrimaryHistoryCheck = Callable[[Bookmark], Awaitable[Bookmark | None]]
 """A callback that checks whether the primary's log has an entry from cold storage.
 
 It returns None if so, and otherwise another entry to start from. A clone may have uploaded the missing entry.
@@ -52,7 +52,7 @@ class ReplicaDatabase:
 
     Attributes:
         disk_full_error: The error with which the disk last rejected a write, or None once it accepts writes again.
-        closing: Whether the replica is stopping, so that no further changes are applied.
+        is_closing: Whether the replica is stopping, so that no further changes are applied.
     """
 
     def __init__(
@@ -63,16 +63,16 @@ class ReplicaDatabase:
         workers: DatabaseWorkers,
         sink: ReadOutcomeHandler,
     ) -> None:
-        self._workers, self._read_sink = workers, sink
+        self._workers, self._read_result_handler = workers, sink
         self.disk_full_error: StorageFull | None = None
-        self.closing = False
-        self._database_id, self._database, self._settings = database_id, database, settings
-        self._writer = JobQueue(workers)
+        self.is_closing = False
+        self._database_id, self._database_name, self._settings = database_id, database, settings
+        self._write_job_queue = JobQueue(workers)
         self._file_check_queue = JobQueue(workers)
         self._directory: DatabaseDirectory | None = None
         self._file: ReplicaFile | None = None
-        self._change_applier: ChangeApplier | None = None
-        self._snapshots = Snapshots()
+        self._change_applier: FileChangeApplier | None = None
+        self._open_snapshots = OpenSnapshots()
         self._read_pool: ReadPool | None = None
         self._next_checkpoint_at = 0.0
 
@@ -82,13 +82,13 @@ class ReplicaDatabase:
         return self._read_pool is not None and self._file is not None
 
     @property
-    def can_serve(self) -> bool:
+    def can_serve_reads(self) -> bool:
         """Whether the database may serve reads.
 
         After a crash it must first complete any partly applied entries. If it started empty, it must first
         catch up with its primary.
         """
-        return self._read_pool is not None and self._file is not None and self._file.can_serve
+        return self._read_pool is not None and self._file is not None and self._file.can_serve_reads
 
     def set_catch_up_target(self, committed: Bookmark) -> None:
         """Set the primary's commit position that a new replica must reach before it serves reads.
@@ -110,44 +110,47 @@ class ReplicaDatabase:
         Only the growth since checkpoints became blocked counts, because a single entry can be as large as the
         limit.
         """
-        return self._file is not None and self._file.blocked_wal_bytes > limits.REPLICA_WAL_BYTES
+        return (
+            self._file is not None
+            and self._file.wal_growth_since_checkpoint_blocked > limits.MAX_REPLICA_WAL_BYTES
+        )
 
-    async def open(self, root: Path, check: CheckHistory) -> Bookmark:
+    async def open(self, root: Path, check: PrimaryHistoryCheck) -> Bookmark:
         """Lock the directory, open the database, and return the newest log entry that the file certainly holds.
 
         If the disk is full, wait for free space.
         """
-        directory = self._directory = await DatabaseDirectory.acquire(
+        directory = self._directory = await DatabaseDirectory.lock_or_create_substitute_async(
             root, self._settings.config.lease_seconds
         )
-        file = self._file = await self._open(directory, check)
-        self._change_applier = ChangeApplier(file)
-        path, config = str(file.database), self._settings.config
+        file = self._file = await self._open_file(directory, check)
+        self._change_applier = FileChangeApplier(file)
+        path, config = str(file.database_path), self._settings.config
         self._read_pool = ReadPool(
-            self._database,
+            self._database_name,
             path,
             config,
             self._workers,
             self,
-            self._read_sink,
+            self._read_result_handler,
             on_primary=False,
             extensions=READER_EXTENSIONS,
         )
-        return file.record.applied
+        return file.file_record.applied_position
 
-    async def _open(self, directory: DatabaseDirectory, check: CheckHistory) -> ReplicaFile:
+    async def _open_file(self, directory: DatabaseDirectory, check: PrimaryHistoryCheck) -> ReplicaFile:
         while True:
             try:
-                generation, has_advanced = await threads.join(
-                    self._writer.run(partial(self._load_from_cold_storage, directory))
+                generation, has_advanced = await threads.await_thread_result(
+                    self._write_job_queue.run(partial(self._load_from_cold_storage, directory))
                 )
-                if has_advanced and (base := await check(generation.applied)):
-                    generation = await threads.join(
-                        self._writer.run(partial(self._rebuild_at, directory, base))
+                if has_advanced and (base := await check(generation.applied_position)):
+                    generation = await threads.await_thread_result(
+                        self._write_job_queue.run(partial(self._rebuild_file_at, directory, base))
                     )
-                is_empty = not generation.applied.sequence
-                opening = self._writer.run(partial(ReplicaFile, generation, catches_up=is_empty))
-                file = await threads.join(opening, discard=ReplicaFile.close)
+                is_empty = not generation.applied_position.sequence
+                opening = self._write_job_queue.run(partial(ReplicaFile, generation, catches_up=is_empty))
+                file = await threads.await_thread_result(opening, discard=ReplicaFile.close)
             except StorageFull as error:
                 self.disk_full_error = error
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
@@ -155,14 +158,14 @@ class ReplicaDatabase:
                 self.disk_full_error = None
                 return file
 
-    def _load_from_cold_storage(self, directory: DatabaseDirectory) -> tuple[DatabaseGeneration, bool]:
+    def _load_from_cold_storage(self, directory: DatabaseDirectory) -> tuple[DatabaseFileGeneration, bool]:
         """Bring the existing file up to date from cold storage. Also return whether cold storage added anything.
 
         The primary's stream supplies the rest. Cold storage that is unreachable, denied or corrupt is
         therefore ignored here. The stream reports a problem if the followers lack those entries too.
         """
-        generation = DatabaseGeneration.begin(directory, self._database_id)
-        settings, before = self._settings, generation.applied
+        generation = DatabaseFileGeneration.create_from_previous(directory, self._database_id)
+        settings, before = self._settings, generation.applied_position
         if settings.cold:
             try:
                 archive = open_archive(settings.cold, settings.system_id, self._database_id)
@@ -170,13 +173,13 @@ class ReplicaDatabase:
             except StorageFull:
                 raise
             except Error:
-                generation = DatabaseGeneration.begin(directory, self._database_id)
-        return generation, generation.applied != before
+                generation = DatabaseFileGeneration.create_from_previous(directory, self._database_id)
+        return generation, generation.applied_position != before
 
-    def _rebuild_at(self, directory: DatabaseDirectory, base: Bookmark) -> DatabaseGeneration:
+    def _rebuild_file_at(self, directory: DatabaseDirectory, base: Bookmark) -> DatabaseFileGeneration:
         """Rebuild the file at the entry where the followers' logs begin. Leave it empty if cold storage fails."""
         settings, reason = self._settings, "cold storage holds a different history of this database"
-        generation = DatabaseGeneration.create_empty(directory, self._database_id, reason)
+        generation = DatabaseFileGeneration.create_empty(directory, self._database_id, reason)
         try:
             return catch_up_to(
                 open_archive(settings.cold, settings.system_id, self._database_id), generation, base
@@ -184,13 +187,13 @@ class ReplicaDatabase:
         except StorageFull:
             raise
         except Error:
-            return DatabaseGeneration.create_empty(directory, self._database_id, reason)
+            return DatabaseFileGeneration.create_empty(directory, self._database_id, reason)
 
     @property
-    def spool(self) -> Path:
+    def spool_directory(self) -> Path:
         """The directory for the replica's temporary files, such as exports."""
         assert self._directory is not None, "it is claimed first"
-        return self._directory.spool
+        return self._directory.spool_folder
 
     @property
     def directory(self) -> Path:
@@ -198,29 +201,31 @@ class ReplicaDatabase:
         assert self._directory is not None, "it is claimed first"
         return self._directory.path
 
-    async def snapshot(self) -> tuple[Snapshot, Bookmark]:
+    async def take_snapshot(self) -> tuple[Snapshot, Bookmark]:
         """Return a read snapshot and its exact bookmark. It is taken on the one thread that makes entries visible."""
         file = self._file
-        if file is None or self.closing:
-            raise Unreachable(f"database {self._database!r}", "the replica is stopping")
+        if file is None or self.is_closing:
+            raise Unreachable(f"database {self._database_name!r}", "the replica is stopping")
 
         def take_snapshot() -> tuple[Snapshot, Bookmark]:
             snapshot = Snapshot(
-                file.database,
-                wal_bytes=lambda: file.blocked_wal_bytes,
-                most_wal_bytes=limits.REPLICA_WAL_BYTES // 2,
+                file.database_path,
+                wal_bytes=lambda: file.wal_growth_since_checkpoint_blocked,
+                most_wal_bytes=limits.MAX_REPLICA_WAL_BYTES // 2,
             )
-            return self._snapshots.add(snapshot), file.max_visible_position
+            return self._open_snapshots.add(snapshot), file.max_visible_position
 
-        return await threads.join(self._writer.run(take_snapshot), discard=lambda found: found[0].close())
+        return await threads.await_thread_result(
+            self._write_job_queue.run(take_snapshot), discard=lambda found: found[0].close()
+        )
 
     @property
-    def reads(self) -> ReadPool:
+    def read_pool(self) -> ReadPool:
         """The pool of read connections. The database must be open."""
         assert self._read_pool is not None, "an entry is shown only once the copy is open"
         return self._read_pool
 
-    def position(self, _deadline: float) -> Bookmark:
+    def wait_for_read_position(self, _deadline: float) -> Bookmark:
         """Return a log position at or after the newest entry that a finished read can have seen.
 
         The position rises before an entry becomes visible. See `read_pool.ReadSource`.
@@ -228,7 +233,7 @@ class ReplicaDatabase:
         assert self._file is not None, "the file is opened before the read pool"
         return self._file.max_visible_position
 
-    def counters(self) -> WriterCounters:
+    def writer_counters(self) -> WriterCounters:
         """Return zeros for SQLite's change counters and last rowid, because a replica forwards queries that use them.
 
         See `read_pool.ReadSource`.
@@ -246,31 +251,31 @@ class ReplicaDatabase:
         """
         return False
 
-    def apply(self, changes: Sequence[Change]) -> asyncio.Future[None] | None:
+    def apply_changes(self, changes: Sequence[ReplicaFileChange]) -> asyncio.Future[None] | None:
         """Apply log changes to the file, in order. Return None if they were applied now, or a future if queued.
 
         Changes are queued while the writer thread has work, and in a host unless they are small. They are
         never rejected, because the replica's in-memory log already includes them, and the primary limits the
-        bytes in flight. Raises as `ChangeApplier.apply`.
+        bytes in flight. Raises as `FileChangeApplier.apply`.
         """
         workers = self._workers
-        may_run_inline = workers.resources.allows_inline or (
-            workers.may_block_loop and _is_small_enough_for_inline(changes)
+        may_run_inline = workers.resources.allows_sql_on_event_loop or (
+            workers.may_block_loop and _is_small_enough_to_apply_inline(changes)
         )
-        if self._writer or not may_run_inline:
-            return self._writer.run(partial(self._open_applier.apply, changes))
+        if self._write_job_queue or not may_run_inline:
+            return self._write_job_queue.run(partial(self._required_change_applier.apply, changes))
         began = boottime()
-        self._open_applier.apply(changes)
-        workers.add_blocked_time(boottime() - began)
+        self._required_change_applier.apply(changes)
+        workers.add_loop_blocked_time(boottime() - began)
         return None
 
-    async def discard_unpublished(self) -> Bookmark:
+    async def discard_unpublished_entries(self) -> Bookmark:
         """Discard the entries that are not yet visible, and return the visible position. Raises `Corrupt`."""
-        return await self._writer.run(self._open_applier.discard_unpublished)
+        return await self._write_job_queue.run(self._required_change_applier.discard_unpublished_entries)
 
-    def resume(self) -> None:
+    def resume_after_disk_full(self) -> None:
         """Accept changes again after a full disk. They must continue from the visible position."""
-        self._open_applier.resume()
+        self._required_change_applier.resume_after_disk_full()
         self.disk_full_error = None
 
     @property
@@ -283,32 +288,35 @@ class ReplicaDatabase:
         assert self._file is not None, "what was written is due"
         self._next_checkpoint_at, began = math.inf, boottime()
         try:
-            await self._writer.run(self._file.checkpoint_if_due)
+            await self._write_job_queue.run(self._file.checkpoint_if_due)
             self._next_checkpoint_at = 2 * boottime() - began  # pause for as long as the checkpoint took
         except StorageFull:
             self._next_checkpoint_at = boottime() + limits.DISK_FULL_RETRY_SECONDS
 
-    def heartbeat(self) -> None:
-        """Tell in-process readers that the replica is alive. They stop after `IN_PROCESS_STALE_SECONDS` of silence."""
-        if self._file is not None and not self.closing:
-            self._file.heartbeat()
+    def write_heartbeat(self) -> None:
+        """Tell in-process readers that the replica is alive.
+
+        They stop after `IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS` of silence.
+        """
+        if self._file is not None and not self.is_closing:
+            self._file.write_heartbeat()
 
     def invalidate_file(self) -> None:
         """Make the next process that opens this directory start with an empty database."""
         if self._file is not None:  # otherwise the directory may already belong to the next process
             self._file.invalidate()
 
-    async def check(self, actor: str, region: str) -> FileCheck:
+    async def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
         """Check the whole database file for corruption. Raise `Unreachable` if it is not open."""
         file = self._file
-        if file is None or self.closing:
+        if file is None or self.is_closing:
             raise Unreachable(actor, "the replica has not opened its database file yet")
 
-        def check() -> FileCheck:
+        def check() -> DatabaseFileCheck:
             with contextlib.closing(
-                Engine.replica_reader(str(file.database), self._settings.config, READER_EXTENSIONS)
+                Engine.open_replica_reader(str(file.database_path), self._settings.config, READER_EXTENSIONS)
             ) as engine:
-                return check_file(engine, actor, region, file.max_visible_position)
+                return check_database_file(engine, actor, region, file.max_visible_position)
 
         return await self._file_check_queue.run(check)
 
@@ -319,48 +327,48 @@ class ReplicaDatabase:
 
     async def close(self) -> None:
         """Close the database once its running jobs have ended, and then unlock the directory."""
-        self.closing = True
+        self.is_closing = True
         if self._read_pool is not None:
             await self._read_pool.close()
         await wait_until(lambda: not self._file_check_queue)
         file, self._file = self._file, None
         if file is not None:
-            await self._writer.run(self._snapshots.close)
-            await self._writer.run(file.close)
+            await self._write_job_queue.run(self._open_snapshots.close)
+            await self._write_job_queue.run(file.close)
         await self._workers.stop()
         if self._directory is not None:
-            self._directory.release()
+            self._directory.unlock()
 
     @property
-    def _open_applier(self) -> ChangeApplier:
+    def _required_change_applier(self) -> FileChangeApplier:
         assert self._change_applier is not None, "the stream begins once the file is open"
         return self._change_applier
 
 
-Change = core.WriteChunks | core.TruncateChunks | core.Publish
+ReplicaFileChange = core.WriteChunks | core.TruncateChunks | core.Publish
 
 
-def _is_small_enough_for_inline(changes: Sequence[Change]) -> bool:
+def _is_small_enough_to_apply_inline(changes: Sequence[ReplicaFileChange]) -> bool:
     writes = [one for one in changes if isinstance(one, core.WriteChunks)]
-    return sum(one.size for write in writes for one in write.chunks) <= MAX_INLINE_APPLY_BYTES
+    return sum(one.size_bytes for write in writes for one in write.chunks) <= MAX_INLINE_APPLY_BYTES
 
 
-class ChangeApplier:
+class FileChangeApplier:
     """Applies the replication state machine's changes (write, truncate, publish) to a replica's database file.
 
     Only the file's writer thread may apply or discard changes.
 
-    After the disk has rejected a change, all later changes are rejected too, until `resume`.
+    After the disk has rejected a change, all later changes are rejected too, until `resume_after_disk_full`.
     """
 
     def __init__(self, file: ReplicaFile) -> None:
         self._file = file
-        self._disk_full_event = machine.here.event()
+        self._disk_full_event = machine.current_machine.new_event()
 
-    def apply(self, changes: Sequence[Change]) -> None:
+    def apply(self, changes: Sequence[ReplicaFileChange]) -> None:
         """Apply changes in order. Raise `StorageFull` at the first that does not fit on the disk, or `Corrupt`."""
         if self._disk_full_event.is_set():
-            raise StorageFull(str(self._file.database), "an earlier log entry did not fit on the disk")
+            raise StorageFull(str(self._file.database_path), "an earlier log entry did not fit on the disk")
         try:
             for change in changes:
                 self._apply(change)
@@ -368,15 +376,15 @@ class ChangeApplier:
             self._disk_full_event.set()
             raise
 
-    def discard_unpublished(self) -> Bookmark:
+    def discard_unpublished_entries(self) -> Bookmark:
         """Discard the entries that are not yet visible, and return the visible position. Raises `Corrupt`."""
-        return self._file.discard_unpublished()
+        return self._file.discard_unpublished_entries()
 
-    def resume(self) -> None:
+    def resume_after_disk_full(self) -> None:
         """Accept changes again after a full disk. They must continue from the visible position."""
         self._disk_full_event.clear()
 
-    def _apply(self, change: Change) -> None:
+    def _apply(self, change: ReplicaFileChange) -> None:
         match change:
             case core.WriteChunks():
                 self._file.append(change.chunks, change.encoded)
@@ -399,7 +407,7 @@ class VisiblePosition:
         self.lag_ms: float | None = None
         self.on_advance: Callable[[], None] | None = None
         self._lag_measured_at = 0.0
-        self._advance_future: asyncio.Future[None] | None = None
+        self._next_advance_future: asyncio.Future[None] | None = None
 
     @property
     def recent_lag_ms(self) -> float | None:
@@ -411,28 +419,30 @@ class VisiblePosition:
         """Record that the log is visible up to the published entry, and wake the waiting reads."""
         if publish.position.sequence > self.position.sequence:
             self.position = publish.position
-        if self._advance_future is not None:
-            self._advance_future.set_result(None)
-            self._advance_future = None
+        if self._next_advance_future is not None:
+            self._next_advance_future.set_result(None)
+            self._next_advance_future = None
         if self.on_advance is not None:
             self.on_advance()
-        if publish.committed_us:
-            self.lag_ms = max(0, wall_us() - publish.committed_us) / 1000
+        if publish.commit_time_us:
+            self.lag_ms = max(0, wall_us() - publish.commit_time_us) / 1000
             self._lag_measured_at = boottime()
 
-    async def wait_for(self, bookmark: Bookmark, can_serve: Callable[[], bool]) -> bool:
+    async def wait_for_bookmark(self, bookmark: Bookmark, can_serve: Callable[[], bool]) -> bool:
         """Wait briefly until the bookmark's entry is visible and the replica can serve.
 
         Return whether that happened.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.BOOKMARK_WAIT_SECONDS):
-                while not (self.covers(bookmark) and can_serve()):
-                    self._advance_future = self._advance_future or asyncio.get_running_loop().create_future()
-                    await asyncio.shield(self._advance_future)
+                while not (self.has_reached(bookmark) and can_serve()):
+                    self._next_advance_future = (
+                        self._next_advance_future or asyncio.get_running_loop().create_future()
+                    )
+                    await asyncio.shield(self._next_advance_future)
                 return True
         return False
 
-    def covers(self, bookmark: Bookmark) -> bool:
+    def has_reached(self, bookmark: Bookmark) -> bool:
         """Return whether the bookmark's entry is visible now."""
         return (bookmark.epoch, bookmark.sequence) <= (self.position.epoch, self.position.sequence)

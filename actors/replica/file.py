@@ -32,106 +32,112 @@ from raylite.actors.replica.wal_appender import AppendedFrames, WalAppender, Wal
 from raylite.actors.replica.wal_index import WalIndex
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileRecord
+from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMetadata
 from raylite.actors.storage.files import (
-    RealWalIo,
-    WalIo,
+    RealWalFileOperations,
+    WalFileOperations,
     as_storage_full,
     is_disk_full,
     translate_disk_full,
 )
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, write_frame_page
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error, StorageFull
 
-_CHECKPOINT_RETRY_BYTES: Final = limits.WAL_CHECKPOINT_BYTES // 4
+_WAL_GROWTH_BEFORE_CHECKPOINT_RETRY_BYTES: Final = limits.WAL_CHECKPOINT_BYTES // 4
 
 
 class PendingChunk(msgspec.Struct, frozen=True):
-    """A log chunk that is in the WAL but not yet visible. `written` is None if it has no pages."""
+    """A log chunk that is in the WAL but not yet visible. `appended_frames` is None if it has no pages."""
 
     position: Bookmark
-    last: bool
-    database_pages: int
-    end: WalPosition
-    written: AppendedFrames | None
+    is_last_in_entry: bool
+    database_page_count: int
+    wal_end: WalPosition
+    appended_frames: AppendedFrames | None
 
 
 class ReplicaFile:
     """A replica's SQLite file, which one thread writes. Read-only connections in any process can read it.
 
-    These invariants hold: readers see exactly the log up to `published`, which is committed. `_pending`
+    These invariants hold: readers see exactly the log up to `published_position`, which is committed. `_pending_chunks`
     continues from there, chunk by chunk. The database file never holds an uncommitted page.
 
     `StorageFull` changes nothing, unless a checkpoint lost the pending chunks. After that, as after
     `Corrupt`, every call raises `Corrupt`. Readers are not affected.
 
     Attributes:
-        max_visible_position: The newest entry that a reader may have seen. It rises before `published` does.
-        goal: The entry up to which an earlier process may have partly written the file, or None once it is
-            reached.
-        _wal_bytes_when_blocked: The WAL's size when readers first blocked a checkpoint, or None if the last one
-            completed.
+        max_visible_position: The newest entry that a reader may have seen. It rises before `published_position` does.
+        consistency_target: The entry up to which an earlier process may have partly written the file, or None once it
+            is reached.
+        _wal_bytes_when_checkpoint_blocked: The WAL's size when readers first blocked a checkpoint, or None if the last
+            one completed.
     """
 
     def __init__(
-        self, generation: DatabaseGeneration, medium: WalIo | None = None, *, catches_up: bool = False
+        self,
+        generation: DatabaseFileGeneration,
+        medium: WalFileOperations | None = None,
+        *,
+        catches_up: bool = False,
     ) -> None:
         """Open the database file of `generation`. Raise `Corrupt` if SQLite cannot open it, or `StorageFull`.
 
         With `catches_up`, the file serves no reads until it has reached the position given to
         `set_catch_up_target`.
         """
-        self._generation = generation
-        self.database = generation.database
-        self.published = self.max_visible_position = generation.applied
-        self.goal = generation.goal
-        self._pending: list[PendingChunk] = []
-        self._hidden_committed_count = 0
-        self._next_checkpoint_bytes = limits.WAL_CHECKPOINT_BYTES
-        self._wal_bytes_when_blocked: int | None = None
+        self._file_generation = generation
+        self.database_path = generation.database_path
+        self.published_position = self.max_visible_position = generation.applied_position
+        self.consistency_target = generation.replay_target_position
+        self._pending_chunks: list[PendingChunk] = []
+        self._committed_unpublished_chunk_count = 0
+        self._wal_bytes_for_next_checkpoint = limits.WAL_CHECKPOINT_BYTES
+        self._wal_bytes_when_checkpoint_blocked: int | None = None
         self._failure_reason = ""
         self._is_catching_up = catches_up
         self._catch_up_target: Bookmark | None = None
-        medium = medium or RealWalIo()
-        self._position_file = PositionFileWriter(generation.path, medium)
-        self._write_lock_guard = WriteLockGuard(self.database)
+        medium = medium or RealWalFileOperations()
+        self._position_file_writer = PositionFileWriter(generation.folder_path, medium)
+        self._write_lock_guard = WriteLockGuard(self.database_path)
         try:
-            self._wal_index = WalIndex(_sibling_path(self.database, "shm"), medium)
-            self._wal = WalAppender(_sibling_path(self.database, "wal"), self._wal_index, medium)
+            self._wal_index = WalIndex(_wal_or_shm_path(self.database_path, "shm"), medium)
+            self._wal_appender = WalAppender(
+                _wal_or_shm_path(self.database_path, "wal"), self._wal_index, medium
+            )
         except (
             BaseException
         ):  # a stored traceback would keep the guard alive, and the next attempt needs its lock
             self._write_lock_guard.close()
             raise
-        self._position_file.set_max_visible(self.max_visible_position)
-        if self.can_serve:
-            self._position_file.set_visible(self.published)
+        self._position_file_writer.set_max_visible_position(self.max_visible_position)
+        if self.can_serve_reads:
+            self._position_file_writer.set_visible_position(self.published_position)
 
     @classmethod
     def open(cls, directory: DatabaseDirectory, database_id: str) -> ReplicaFile:
-        """Open the database file in `directory` as a new `DatabaseGeneration`, at its last recorded log position.
+        """Open the database file in `directory` as a new `DatabaseFileGeneration`, at its last recorded log position.
 
-        The database starts empty if the directory has no valid `DatabaseFileRecord`.
+        The database starts empty if the directory has no valid `DatabaseFileMetadata`.
         """
-        return cls(DatabaseGeneration.begin(directory, database_id))
+        return cls(DatabaseFileGeneration.create_from_previous(directory, database_id))
 
     @property
-    def record(self) -> DatabaseFileRecord:
+    def file_record(self) -> DatabaseFileMetadata:
         """The stored record of which log entries the main database file contains, not counting its WAL."""
-        return self._generation.record
+        return self._file_generation.file_metadata
 
     @property
     def is_consistent(self) -> bool:
         """Whether every entry that an earlier process partly wrote into the file has been completed."""
-        return self.goal is None
+        return self.consistency_target is None
 
     @property
-    def can_serve(self) -> bool:
+    def can_serve_reads(self) -> bool:
         """Whether reads may start: the file is consistent and has caught up."""
-        return self.goal is None and not self._is_catching_up
+        return self.consistency_target is None and not self._is_catching_up
 
     def set_catch_up_target(self, position: Bookmark) -> None:
         """Set the primary's commit position that a new file must reach before it serves reads. Thread-safe.
@@ -141,14 +147,14 @@ class ReplicaFile:
         self._catch_up_target = position
 
     @property
-    def tail(self) -> Bookmark:
+    def last_appended_position(self) -> Bookmark:
         """The position of the last appended log chunk."""
-        return self._pending[-1].position if self._pending else self.published
+        return self._pending_chunks[-1].position if self._pending_chunks else self.published_position
 
     @property
     def wal_bytes(self) -> int:
         """The size of the WAL, including entries that are not yet visible."""
-        return self._wal.size
+        return self._wal_appender.size_bytes
 
     def append(self, chunks: Sequence[Chunk], encoded: Sequence[bytes | memoryview]) -> None:
         """Append log chunks to the WAL, invisibly to readers. An entry can arrive over several calls.
@@ -168,40 +174,42 @@ class ReplicaFile:
     def publish(self, position: Bookmark) -> None:
         """Make the log visible up to a complete, committed entry. Every later read snapshot includes it.
 
-        `max_visible_position` is raised first. Until the file has passed `goal`, this only records the position.
-        Raises `Corrupt` if the entry is not pending, or `goal` is not in this log.
+        `max_visible_position` is raised first. Until the file has passed `consistency_target`, this only records the
+        position. Raises `Corrupt` if the entry is not pending, or `consistency_target` is not in this log.
         """
         self._check_usable()
-        count = self._count_pending_up_to(position)
-        if count and not self._pending[count - 1].last:
+        count = self._count_pending_chunks_up_to(position)
+        if count and not self._pending_chunks[count - 1].is_last_in_entry:
             raise self._mark_corrupt(f"bookmark {position} is not the end of a log entry")
         self.max_visible_position = position
-        self._position_file.set_max_visible(position)
-        self._hidden_committed_count = count
+        self._position_file_writer.set_max_visible_position(position)
+        self._committed_unpublished_chunk_count = count
         if self._reaches_consistency_target(count):
-            self._make_visible(count)
+            self._make_chunks_visible(count)
             target = self._catch_up_target
             if self._is_catching_up and target is not None:
                 self._is_catching_up = (position.epoch, position.sequence) < (target.epoch, target.sequence)
             if not self._is_catching_up:
-                self._position_file.set_visible(position)
+                self._position_file_writer.set_visible_position(position)
 
     def truncate(self, position: Bookmark) -> None:
         """Discard the log chunks after `position`. Raise `Corrupt` if any of them has been published."""
         self._check_usable()
-        count = self._count_pending_up_to(position)
-        if count < self._hidden_committed_count:
+        count = self._count_pending_chunks_up_to(position)
+        if count < self._committed_unpublished_chunk_count:
             raise self._mark_corrupt(f"cannot roll back to {position}, because later entries are committed")
-        if count < len(self._pending):
-            self._wal.truncate(self._pending[count - 1].end if count else self._wal.published)
-            del self._pending[count:]
+        if count < len(self._pending_chunks):
+            self._wal_appender.truncate(
+                self._pending_chunks[count - 1].wal_end if count else self._wal_appender.published
+            )
+            del self._pending_chunks[count:]
 
-    def discard_unpublished(self) -> Bookmark:
+    def discard_unpublished_entries(self) -> Bookmark:
         """Discard every entry that no reader sees, and return the visible position. The primary resends the rest."""
         if not self.is_consistent:
-            self._hidden_committed_count, self.max_visible_position = 0, self.published
-        self.truncate(self.published)
-        return self.published
+            self._committed_unpublished_chunk_count, self.max_visible_position = 0, self.published_position
+        self.truncate(self.published_position)
+        return self.published_position
 
     def checkpoint(self) -> bool:
         """Copy the published entries into the database file. Return whether the WAL no longer holds any of them.
@@ -212,18 +220,18 @@ class ReplicaFile:
         self._check_usable()
         if not self.is_consistent:
             return False
-        if not self._wal.published.frames:
-            self._generation.set_applied_position(self.published)
+        if not self._wal_appender.published.frame_count:
+            self._file_generation.set_applied_position(self.published_position)
             return True
-        self._generation.set_goal_position(self.published)
-        path = self._generation.path
+        self._file_generation.set_replay_target_position(self.published_position)
+        path = self._file_generation.folder_path
         with translate_disk_full(path), tempfile.TemporaryFile(dir=path) as saved:
             try:
-                with self._write_lock_guard.unlocked():
+                with self._write_lock_guard.release_lock_temporarily():
                     if not self._write_lock_guard.checkpoint_wal():
                         return False
-                    self._generation.set_applied_position(self.published)
-                    self._save_pending(saved)
+                    self._file_generation.set_applied_position(self.published_position)
+                    self._save_pending_chunks(saved)
                     self._write_lock_guard.restart_wal()
             finally:
                 self._failure_reason = (
@@ -231,31 +239,35 @@ class ReplicaFile:
                     if self._write_lock_guard.holds_lock
                     else "another SQLite connection took the write lock"
                 )
-            return self._restore_pending(saved)
+            return self._restore_pending_chunks(saved)
 
     def checkpoint_if_due(self) -> None:
         """Checkpoint if the WAL has grown enough since the last checkpoint or blocked attempt."""
-        if self.wal_bytes >= self._next_checkpoint_bytes:
+        if self.wal_bytes >= self._wal_bytes_for_next_checkpoint:
             done = self.checkpoint()
-            if done or self._wal_bytes_when_blocked is None:
-                self._wal_bytes_when_blocked = None if done or not self.is_consistent else self.wal_bytes
-            self._next_checkpoint_bytes = (
-                limits.WAL_CHECKPOINT_BYTES if done else self.wal_bytes + _CHECKPOINT_RETRY_BYTES
+            if done or self._wal_bytes_when_checkpoint_blocked is None:
+                self._wal_bytes_when_checkpoint_blocked = (
+                    None if done or not self.is_consistent else self.wal_bytes
+                )
+            self._wal_bytes_for_next_checkpoint = (
+                limits.WAL_CHECKPOINT_BYTES
+                if done
+                else self.wal_bytes + _WAL_GROWTH_BEFORE_CHECKPOINT_RETRY_BYTES
             )
 
     @property
-    def blocked_wal_bytes(self) -> int:
+    def wal_growth_since_checkpoint_blocked(self) -> int:
         """The growth of the WAL since readers began to block checkpoints, or 0 if they do not."""
-        since = self._wal_bytes_when_blocked
+        since = self._wal_bytes_when_checkpoint_blocked
         return 0 if since is None else self.wal_bytes - since
 
-    def heartbeat(self) -> None:
+    def write_heartbeat(self) -> None:
         """Tell in-process readers that the replica is alive. Thread-safe."""
-        self._position_file.heartbeat()
+        self._position_file_writer.write_heartbeat()
 
     def invalidate(self) -> None:
         """Mark the file as unusable, so that the next replica to open this directory starts with an empty database."""
-        self._generation.invalidate()
+        self._file_generation.invalidate()
 
     def close(self) -> None:
         """Close the file without a checkpoint.
@@ -264,55 +276,58 @@ class ReplicaFile:
         """
         self._failure_reason = self._failure_reason or "the file is closed"
         self._write_lock_guard.close()
-        self._wal.close()
+        self._wal_appender.close()
         self._wal_index.close()
-        self._position_file.close()
+        self._position_file_writer.close()
 
     # Appending
 
     def _append_chunk(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> None:
-        continues_entry = bool(self._pending) and not self._pending[-1].last
-        if position.sequence != self.tail.sequence + (not continues_entry):
-            raise self._mark_corrupt(f"log entry {position} cannot follow {self.tail}")
-        if pages.numbers:
+        continues_entry = bool(self._pending_chunks) and not self._pending_chunks[-1].is_last_in_entry
+        if position.sequence != self.last_appended_position.sequence + (not continues_entry):
+            raise self._mark_corrupt(f"log entry {position} cannot follow {self.last_appended_position}")
+        if pages.page_numbers:
             frames = self._encode_frames(position, header, pages)
-            written = self._wal.append(frames, starts_entry=not continues_entry)
+            written = self._wal_appender.append(frames, starts_entry=not continues_entry)
         elif continues_entry:
             raise self._mark_corrupt(f"log entry {position} continues with a part that has no pages")
         else:
             written = None
-        self._pending.append(
-            PendingChunk(position, header.last, header.database_pages, self._wal.end, written)
+        self._pending_chunks.append(
+            PendingChunk(
+                position, header.is_last_in_entry, header.database_page_count, self._wal_appender.end, written
+            )
         )
 
     def _encode_frames(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> bytearray:
-        count = len(pages.numbers)
+        count = len(pages.page_numbers)
         if header.page_size != PAGE_SIZE:
             raise self._mark_corrupt(f"log entry {position} has an unexpected page size ({header.page_size})")
         frames = bytearray(count * FRAME_BYTES)
-        for index, (number, content) in enumerate(zip(pages.numbers, pages.contents, strict=True)):
-            commits = header.last and index == count - 1
-            write_frame_page(frames, index, number, header.database_pages if commits else 0, content)
+        for index, (number, content) in enumerate(zip(pages.page_numbers, pages.contents, strict=True)):
+            commits = header.is_last_in_entry and index == count - 1
+            write_frame_page(frames, index, number, header.database_page_count if commits else 0, content)
         return frames
 
     # Publishing
 
-    def _count_pending_up_to(self, position: Bookmark) -> int:
+    def _count_pending_chunks_up_to(self, position: Bookmark) -> int:
         """Return the number of pending log chunks up to `position`. Raise `Corrupt` if it is not among them."""
-        if position.digest == self.published.digest:
+        if position.digest == self.published_position.digest:
             return 0
-        for count, pending in enumerate(self._pending, 1):
+        for count, pending in enumerate(self._pending_chunks, 1):
             if pending.position.digest == position.digest:
                 return count
         raise self._mark_corrupt(
-            f"log entry {position} is not among the entries that the replica received after {self.published}"
+            f"log entry {position} is not among the entries that the replica received after {self.published_position}"
         )
 
     def _reaches_consistency_target(self, count: int) -> bool:
         """Return whether the file is consistent once the first `count` pending log chunks are visible."""
-        goal = self.goal
+        goal = self.consistency_target
         if goal is None or any(
-            pending.last and pending.position.digest == goal.digest for pending in self._pending[:count]
+            pending.is_last_in_entry and pending.position.digest == goal.digest
+            for pending in self._pending_chunks[:count]
         ):
             return True
         if (
@@ -324,35 +339,39 @@ class ReplicaFile:
             )
         return False
 
-    def _make_visible(self, count: int) -> None:
-        visible = self._pending[:count]
+    def _make_chunks_visible(self, count: int) -> None:
+        visible = self._pending_chunks[:count]
         # the first header goes last, so WAL recovery finds all of the entries or none
         for pending in reversed(visible):
-            if pending.written:
-                self._wal.write_withheld_header(pending.written)
-        commits = [pending for pending in visible if pending.written and pending.last]
+            if pending.appended_frames:
+                self._wal_appender.write_deferred_frame_header(pending.appended_frames)
+        commits = [pending for pending in visible if pending.appended_frames and pending.is_last_in_entry]
         if commits:
-            self._wal.publish(commits[-1].end, commits[-1].database_pages)
-        self.published, self.goal, self._hidden_committed_count = self.max_visible_position, None, 0
-        del self._pending[:count]
+            self._wal_appender.publish_frames(commits[-1].wal_end, commits[-1].database_page_count)
+        self.published_position, self.consistency_target, self._committed_unpublished_chunk_count = (
+            self.max_visible_position,
+            None,
+            0,
+        )
+        del self._pending_chunks[:count]
 
     # Checkpoints
 
-    def _save_pending(self, saved: IO[bytes]) -> None:
-        for pending in self._pending:
-            if pending.written:
-                saved.write(self._wal.read(pending.written))
+    def _save_pending_chunks(self, saved: IO[bytes]) -> None:
+        for pending in self._pending_chunks:
+            if pending.appended_frames:
+                saved.write(self._wal_appender.read(pending.appended_frames))
         saved.seek(0)
 
-    def _restore_pending(self, saved: IO[bytes]) -> bool:
+    def _restore_pending_chunks(self, saved: IO[bytes]) -> bool:
         """Append the saved pending chunks to the restarted WAL. Return False if SQLite did not restart the WAL."""
-        chunks = self._pending
+        chunks = self._pending_chunks
         try:
-            if not self._wal.detect_restart():
+            if not self._wal_appender.detect_wal_restart():
                 return False
-            self._pending = []
+            self._pending_chunks = []
             for pending in chunks:
-                self._pending.append(self._append_saved_chunk(pending, saved))
+                self._pending_chunks.append(self._append_saved_chunk(pending, saved))
         except BaseException as error:
             self._mark_corrupt(
                 "uncommitted log entries were lost during a checkpoint: "
@@ -362,26 +381,26 @@ class ReplicaFile:
         return True
 
     def _append_saved_chunk(self, pending: PendingChunk, saved: IO[bytes]) -> PendingChunk:
-        written = pending.written
+        written = pending.appended_frames
         if written:
-            size = (written.end.frames - written.start.frames) * FRAME_BYTES
-            written = self._wal.append(
-                bytearray(saved.read(size)), starts_entry=bool(written.withheld_header)
+            size = (written.end.frame_count - written.start.frame_count) * FRAME_BYTES
+            written = self._wal_appender.append(
+                bytearray(saved.read(size)), starts_entry=bool(written.deferred_first_frame_header)
             )
-        return msgspec.structs.replace(pending, end=self._wal.end, written=written)
+        return msgspec.structs.replace(pending, wal_end=self._wal_appender.end, appended_frames=written)
 
     # Errors
 
     def _check_usable(self) -> None:
         if self._failure_reason:
-            raise Corrupt("a replica's database file", str(self.database), self._failure_reason)
+            raise Corrupt("a replica's database file", str(self.database_path), self._failure_reason)
 
     def _mark_corrupt(self, reason: str) -> Corrupt:
         self._failure_reason = reason
-        return Corrupt("a replica's database file", str(self.database), reason)
+        return Corrupt("a replica's database file", str(self.database_path), reason)
 
 
-def _sibling_path(database: Path, suffix: str) -> Path:
+def _wal_or_shm_path(database: Path, suffix: str) -> Path:
     return database.with_name(f"{database.name}-{suffix}")
 
 
@@ -397,7 +416,7 @@ class WriteLockGuard:
 
         This reads only page 1, so it also works on a file that is not yet consistent.
         """
-        self._database = database
+        self._database_path = database
         with translate_sqlite_errors(database):
             self._connection = connect(str(database), apsw.SQLITE_OPEN_READWRITE)
         with translate_sqlite_errors(database, self._connection):
@@ -406,12 +425,12 @@ class WriteLockGuard:
             self._connection.execute("BEGIN IMMEDIATE")
 
     @contextlib.contextmanager
-    def unlocked(self) -> Generator[None]:
+    def release_lock_temporarily(self) -> Generator[None]:
         """Release the write lock and read snapshot during a `with` block, and take the lock again afterwards.
 
         Raises `Corrupt` if another connection takes the lock.
         """
-        with translate_sqlite_errors(self._database, self._connection):
+        with translate_sqlite_errors(self._database_path, self._connection):
             self._connection.execute("COMMIT")
             try:
                 yield
@@ -438,7 +457,7 @@ class WriteLockGuard:
                 return False
             if frames == copied >= 0 or boottime() >= until:
                 return frames == copied >= 0
-            machine.here.sleep(limits.CHECKPOINT_WAIT_SECONDS / 50)
+            machine.current_machine.sleep(limits.CHECKPOINT_WAIT_SECONDS / 50)
 
     def restart_wal(self) -> None:
         """Truncate a fully copied WAL, if its readers finish within `limits.CHECKPOINT_WAIT_SECONDS`."""

@@ -22,23 +22,23 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.read_counter import ReadCounter
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.directory import DATABASE, READER_POSITION_FILE, list_generation_folders
-from raylite.actors.storage.files import WalIo, as_storage_full
+from raylite.actors.sqlite.execution import ExecutionResult
+from raylite.actors.storage.directory import DATABASE_FILE_NAME, READER_POSITION_FILE, list_generation_folders
+from raylite.actors.storage.files import WalFileOperations, as_storage_full
 from raylite.policies import limits
-from raylite.policies.bookmark import PACKED_BYTES, Bookmark
+from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Error
 from raylite.policies.query import Query
 
-_MAX_VISIBLE_OFFSET: Final = 0
-_VISIBLE_OFFSET: Final = 2 * PACKED_BYTES
-_HEARTBEAT_OFFSET: Final = 4 * PACKED_BYTES
+_MAX_VISIBLE_POSITION_OFFSET: Final = 0
+_VISIBLE_POSITION_OFFSET: Final = 2 * PACKED_BOOKMARK_BYTES
+_HEARTBEAT_OFFSET: Final = 4 * PACKED_BOOKMARK_BYTES
 _HEARTBEAT_STRUCT = struct.Struct("=d")
 _BOOT_ID_OFFSET: Final = _HEARTBEAT_OFFSET + _HEARTBEAT_STRUCT.size
 _POSITION_FILE_BYTES: Final = _BOOT_ID_OFFSET + 36
 _POSITION_READ_ATTEMPTS: Final = 100
-_ReaderHandles = tuple[int, Engine | None]
+_LockFdAndEngine = tuple[int, Engine | None]
 """One reader's descriptor of the position file, for its shared lock, and its lazily opened SQLite connection."""
 _OPEN_REPLICAS_LOCK: Final = threading.Lock()
 _OPEN_REPLICAS: Final[dict[Path, InProcessReplica]] = {}
@@ -47,7 +47,7 @@ _OPEN_REPLICAS: Final[dict[Path, InProcessReplica]] = {}
 def current_boot_id() -> bytes:
     """Return the kernel's boot id, padded to the size of its field in the replica's position file."""
     return (
-        machine.here.boot_id()
+        machine.current_machine.boot_id()
         .encode()[: _POSITION_FILE_BYTES - _BOOT_ID_OFFSET]
         .ljust(_POSITION_FILE_BYTES - _BOOT_ID_OFFSET)
     )
@@ -62,7 +62,7 @@ class PositionFileWriter:
     restarts.
     """
 
-    def __init__(self, folder: Path, medium: WalIo) -> None:
+    def __init__(self, folder: Path, medium: WalFileOperations) -> None:
         """Create the position file and map it into memory. Raises `StorageFull`."""
         path = folder / READER_POSITION_FILE
         try:
@@ -70,39 +70,42 @@ class PositionFileWriter:
         except OSError as error:
             raise as_storage_full(error, str(path)) from error
         with path.open("r+b") as file:
-            self._map = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES)
-        self._memory, self._medium = memoryview(self._map), medium
+            self._mmap = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES)
+        self._mmap_view, self._wal_io = memoryview(self._mmap), medium
 
-    def set_max_visible(self, position: Bookmark) -> None:
+    def set_max_visible_position(self, position: Bookmark) -> None:
         """Write the upper bound of the log position that readers can see from now on."""
-        self._write_position(_MAX_VISIBLE_OFFSET, position)
+        self._write_position(_MAX_VISIBLE_POSITION_OFFSET, position)
 
-    def set_visible(self, position: Bookmark) -> None:
+    def set_visible_position(self, position: Bookmark) -> None:
         """Write the log position up to which every new reader is certain to see all entries."""
-        self._write_position(_VISIBLE_OFFSET, position)
+        self._write_position(_VISIBLE_POSITION_OFFSET, position)
 
-    def heartbeat(self) -> None:
-        """Record that the replica is alive. This must recur within `limits.IN_PROCESS_STALE_SECONDS`."""
-        _HEARTBEAT_STRUCT.pack_into(self._memory, _HEARTBEAT_OFFSET, boottime())
+    def write_heartbeat(self) -> None:
+        """Record that the replica is alive.
+
+        This must recur within `limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS`.
+        """
+        _HEARTBEAT_STRUCT.pack_into(self._mmap_view, _HEARTBEAT_OFFSET, boottime())
 
     def close(self) -> None:
         """Unmap the file."""
-        self._memory.release()
-        self._map.close()
+        self._mmap_view.release()
+        self._mmap.close()
 
     def _write_position(self, at: int, position: Bookmark) -> None:
         packed = position.pack()
-        self._medium.copy(self._memory, at + PACKED_BYTES, packed)
-        self._medium.barrier()
-        self._medium.copy(self._memory, at, packed)
-        self._medium.barrier()
+        self._wal_io.copy_to_mapped_memory(self._mmap_view, at + PACKED_BOOKMARK_BYTES, packed)
+        self._wal_io.memory_barrier()
+        self._wal_io.copy_to_mapped_memory(self._mmap_view, at, packed)
+        self._wal_io.memory_barrier()
 
 
 class InProcessReplica:
     """A client's view of a replica's file on the same node. Any thread of the process that opened it may read.
 
     A process has only one generation of a replica's database open at a time. The generations share one file,
-    and SQLite keeps one state per file and process, with the WAL that it opened first. `_engines` holds all
+    and SQLite keeps one state per file and process, with the WAL that it opened first. `_sqlite_engines` holds all
     open connections.
     """
 
@@ -111,13 +114,13 @@ class InProcessReplica:
 
         Raises OSError or ValueError if the file is missing or unusable.
         """
-        self._folder, self._pid, self._config = folder, os.getpid(), config
+        self._folder, self._creator_pid, self._config = folder, os.getpid(), config
         with (folder / READER_POSITION_FILE).open("rb") as file:
-            self._map = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES, access=mmap.ACCESS_READ)
-        if self._map[_BOOT_ID_OFFSET:] != current_boot_id():
+            self._position_file_mmap = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES, access=mmap.ACCESS_READ)
+        if self._position_file_mmap[_BOOT_ID_OFFSET:] != current_boot_id():
             raise ValueError("the replica's copy was written before the last reboot")
-        self._idle_readers: deque[_ReaderHandles] = deque()
-        self._engines: list[Engine] = []
+        self._idle_readers: deque[_LockFdAndEngine] = deque()
+        self._sqlite_engines: list[Engine] = []
         self._is_closed = False
         self.counter = ReadCounter()
         self._unpack_position = lru_cache(_POSITION_READ_ATTEMPTS)(Bookmark.unpack)
@@ -165,21 +168,21 @@ class InProcessReplica:
     @property
     def has_connections(self) -> bool:
         """Whether any SQLite connection to the file is open."""
-        return bool(self._engines)
+        return bool(self._sqlite_engines)
 
     @property
     def is_alive(self) -> bool:
         """Whether this process has the file open, and the replica's heartbeat is recent."""
-        (alive,) = _HEARTBEAT_STRUCT.unpack_from(self._map, _HEARTBEAT_OFFSET)
+        (alive,) = _HEARTBEAT_STRUCT.unpack_from(self._position_file_mmap, _HEARTBEAT_OFFSET)
         return (
             not self._is_closed
-            and boottime() - alive < limits.IN_PROCESS_STALE_SECONDS
-            and os.getpid() == self._pid
+            and boottime() - alive < limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS
+            and os.getpid() == self._creator_pid
         )
 
     def read(
-        self, query: Query, seen: Bookmark | None, seconds: float = limits.IN_PROCESS_QUERY_SECONDS
-    ) -> tuple[Execution, Bookmark] | None:
+        self, query: Query, seen: Bookmark | None, seconds: float = limits.IN_PROCESS_READ_TIMEOUT_SECONDS
+    ) -> tuple[ExecutionResult, Bookmark] | None:
         """Run a read within `seconds`, and return its result and a bookmark that covers everything it saw.
 
         Returns None if the file may lack the entry `seen`, or if the replica must handle the query. Only the
@@ -190,8 +193,8 @@ class InProcessReplica:
             return None
         marks, engine = reader
         try:
-            machine.here.lock_file_shared(marks)
-            visible = self._read_position(_VISIBLE_OFFSET)
+            machine.current_machine.lock_file_shared(marks)
+            visible = self._read_position(_VISIBLE_POSITION_OFFSET)
             if visible is None:
                 return None
             if seen is not None and (
@@ -200,41 +203,41 @@ class InProcessReplica:
             ):
                 return None
             if engine is None:
-                engine = Engine.in_process_reader(
-                    str(self._folder / DATABASE), self._config, READER_EXTENSIONS
+                engine = Engine.open_in_process_reader(
+                    str(self._folder / DATABASE_FILE_NAME), self._config, READER_EXTENSIONS
                 )
-                self._engines.append(engine)
+                self._sqlite_engines.append(engine)
             execution = engine.execute(query, seconds)
             # a position that was loaded before the query's snapshot might not cover it
-            machine.here.memory_barrier()
-            max_visible = self._read_position(_MAX_VISIBLE_OFFSET)
+            machine.current_machine.memory_barrier()
+            max_visible = self._read_position(_MAX_VISIBLE_POSITION_OFFSET)
         except (BlockingIOError, Error):
             return None
         # a signal may leave the statement open, and later reads would see its old snapshot
         except BaseException:
             if engine is not None:
-                self._engines.remove(engine)
+                self._sqlite_engines.remove(engine)
                 engine.close()
                 engine = None
             raise
         finally:
-            machine.here.unlock_file(marks)
+            machine.current_machine.unlock_file(marks)
             self._idle_readers.append((marks, engine))
-            if self._is_closed or len(self._idle_readers) > limits.IN_PROCESS_CONNECTIONS:
-                self.release(0 if self._is_closed else limits.IN_PROCESS_CONNECTIONS)
-        if max_visible is None or execution.wrote or execution.forward or execution.error is not None:
+            if self._is_closed or len(self._idle_readers) > limits.MAX_IDLE_IN_PROCESS_CONNECTIONS:
+                self.close_idle_connections(0 if self._is_closed else limits.MAX_IDLE_IN_PROCESS_CONNECTIONS)
+        if max_visible is None or execution.wrote or execution.needs_writer or execution.error is not None:
             return None
-        self.counter.add(query.statements, execution.results)
+        self.counter.count_query(query.statements, execution.results)
         return execution, max_visible
 
     def close(self) -> None:
         """Stop serving reads and close the idle connections. A forked child leaves SQLite's connections alone."""
         self._is_closed = True
-        self.release()
+        self.close_idle_connections()
 
-    def release(self, kept: int = 0) -> None:
+    def close_idle_connections(self, kept: int = 0) -> None:
         """Close all but `kept` of the idle connections."""
-        while len(self._idle_readers) > kept and os.getpid() == self._pid:
+        while len(self._idle_readers) > kept and os.getpid() == self._creator_pid:
             try:
                 marks, engine = self._idle_readers.pop()
             except IndexError:
@@ -242,9 +245,9 @@ class InProcessReplica:
             os.close(marks)
             if engine:
                 engine.close()
-                self._engines.remove(engine)
+                self._sqlite_engines.remove(engine)
 
-    def _acquire_reader(self) -> _ReaderHandles | None:
+    def _acquire_reader(self) -> _LockFdAndEngine | None:
         """Return an idle reader or a new one, or None if the replica's files are gone."""
         try:
             return self._idle_readers.pop()
@@ -258,9 +261,9 @@ class InProcessReplica:
     def _read_position(self, at: int) -> Bookmark | None:
         """Read a position from the position file. Return None if it is unset, or every read of it was torn."""
         for _ in range(_POSITION_READ_ATTEMPTS):
-            first = self._map[at : at + PACKED_BYTES]
+            first = self._position_file_mmap[at : at + PACKED_BOOKMARK_BYTES]
             # The writer stores the first copy last. This load must precede those of the second copy and the WAL-index.
-            machine.here.memory_barrier()
-            if first == self._map[at + PACKED_BYTES : at + 2 * PACKED_BYTES]:
+            machine.current_machine.memory_barrier()
+            if first == self._position_file_mmap[at + PACKED_BOOKMARK_BYTES : at + 2 * PACKED_BOOKMARK_BYTES]:
                 return self._unpack_position(first) if any(first) else None
         return None

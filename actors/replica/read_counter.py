@@ -9,31 +9,34 @@ from typing import Final
 
 from raylite.policies.query import Rows, Statement
 from raylite.policies.read_counts import (
-    FIRST_BUCKET_EXPONENT,
+    FIRST_LATENCY_BUCKET_EXPONENT,
     MAX_STATEMENTS_PER_REPORT,
     OVERFLOW_STATEMENTS_KEY,
-    ReadCounts,
+    InProcessReadCounts,
 )
 from raylite.policies.status import StatementTotals
 
-_FASTEST_BUCKET_MS: Final = 1000 * 2.0**FIRST_BUCKET_EXPONENT
+_FIRST_LATENCY_BUCKET_MS: Final = 1000 * 2.0**FIRST_LATENCY_BUCKET_EXPONENT
 
 
 class ReadCounter:
-    """Accumulates statistics of read queries in bounded memory until `take` collects them. It is thread-safe."""
+    """Accumulates statistics of read queries in bounded memory until `take_counts` collects them. It is thread-safe."""
 
     def __init__(self) -> None:
-        self._counts = ReadCounts()
+        self._counts = InProcessReadCounts()
         self._lock = threading.RLock()  # a signal handler may read too
 
-    def add(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
+    def count_query(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
         """Add one successful query to the statistics. This runs for every in-process read, so it avoids clock calls."""
         with self._lock:
             counts, query_ms, index = self._counts, 0.0, 0
             for result in results:
                 sql = statements[index].sql
                 index += index + 1 < len(statements)  # a script is one statement with many results
-                meta, tally = result.meta, counts.statements.get(sql) or _create_statement_totals(counts, sql)
+                meta, tally = (
+                    result.meta,
+                    counts.totals_by_sql.get(sql) or _create_statement_totals(counts, sql),
+                )
                 ms = meta.duration_ms
                 query_ms += ms
                 tally.runs += 1
@@ -43,17 +46,17 @@ class ReadCounter:
                 if ms > tally.slowest_ms:  # noqa: PLR1730 - faster than a call of `max`
                     tally.slowest_ms = ms
             counts.queries += 1
-            if query_ms >= _FASTEST_BUCKET_MS:
+            if query_ms >= _FIRST_LATENCY_BUCKET_MS:
                 exponent = frexp(query_ms / 1000)[1]
-                counts.slow[exponent] = counts.slow.get(exponent, 0) + 1
+                counts.slow_queries_by_bucket[exponent] = counts.slow_queries_by_bucket.get(exponent, 0) + 1
 
-    def take(self) -> ReadCounts:
+    def take_counts(self) -> InProcessReadCounts:
         """Return the counts and start again from zero."""
         with self._lock:
-            counts, self._counts = self._counts, ReadCounts()
+            counts, self._counts = self._counts, InProcessReadCounts()
         return counts
 
 
-def _create_statement_totals(counts: ReadCounts, sql: str) -> StatementTotals:
-    key = sql if len(counts.statements) < MAX_STATEMENTS_PER_REPORT else OVERFLOW_STATEMENTS_KEY
-    return counts.statements.setdefault(key, StatementTotals())
+def _create_statement_totals(counts: InProcessReadCounts, sql: str) -> StatementTotals:
+    key = sql if len(counts.totals_by_sql) < MAX_STATEMENTS_PER_REPORT else OVERFLOW_STATEMENTS_KEY
+    return counts.totals_by_sql.setdefault(key, StatementTotals())

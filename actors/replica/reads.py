@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 
 from raylite.actors.scheduler.read_pool import ReadPool, ReadResult
-from raylite.actors.scheduler.request import Request, Transition
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.scheduler.request import RequestEvent, ScheduledRequest
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error
 
@@ -19,41 +19,43 @@ class PendingReads:
     """
 
     def __init__(self, restart: Callable[[Error], None]) -> None:
-        self._restart: Callable[[Error], None] | None = restart
-        self._results: dict[Request, asyncio.Future[ReadResult]] = {}
+        self._restart_replica: Callable[[Error], None] | None = restart
+        self._result_futures: dict[ScheduledRequest, asyncio.Future[ReadResult]] = {}
 
-    async def run(self, pool: ReadPool, request: Request) -> ReadResult:
+    async def run(self, pool: ReadPool, request: ScheduledRequest) -> ReadResult:
         """Run a read in the pool and return its result. Raises `Overloaded` if the replica's host is full."""
-        pool.admission.check(pool.name, len(self._results))
+        pool.admission_control.check_capacity(pool.name, len(self._result_futures))
         result: asyncio.Future[ReadResult] = asyncio.get_running_loop().create_future()
-        self._results[request] = result
-        pool.admission.queries_in_flight += 1
+        self._result_futures[request] = result
+        pool.admission_control.queries_in_flight += 1
         try:
             pool.submit(request)
             return await result
         finally:
-            pool.admission.queries_in_flight -= 1
+            pool.admission_control.queries_in_flight -= 1
 
-    def on_read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+    def on_read_finished(
+        self, request: ScheduledRequest, execution: ExecutionResult, position: Bookmark
+    ) -> None:
         """Pass a finished read's result to its waiting caller at once, because a replica shows only committed data."""
-        request.apply(Transition.FINISH)
-        request.apply(Transition.RESPOND)
-        if not (result := self._results.pop(request)).done():
+        request.apply_event(RequestEvent.FINISH)
+        request.apply_event(RequestEvent.RESPOND)
+        if not (result := self._result_futures.pop(request)).done():
             result.set_result((execution, position))
 
-    def fail(self, request: Request, error: Error) -> None:
+    def fail_request(self, request: ScheduledRequest, error: Error) -> None:
         """Fail a read with `error`, unless the read already has its result."""
-        if request.is_final:
+        if request.is_finished:
             return
-        request.apply(Transition.FAIL)
-        if not (result := self._results.pop(request)).done():
+        request.apply_event(RequestEvent.FAIL)
+        if not (result := self._result_futures.pop(request)).done():
             result.set_exception(error)
 
-    def stuck(self, error: Error) -> None:
+    def on_statement_stuck(self, error: Error) -> None:
         """Crash the replica so that it restarts, because a read is stuck and cannot be interrupted.
 
         Later calls do nothing.
         """
-        restart, self._restart = self._restart, None
+        restart, self._restart_replica = self._restart_replica, None
         if restart is not None:
             restart(error)

@@ -12,13 +12,13 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.cold.catch_up import open_archive
-from raylite.actors.cold.past import PastStateCache
+from raylite.actors.cold.past import TimeTravelFileCache
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.core.history import LogHistory
 from raylite.actors.features.extensions import READER_EXTENSIONS
-from raylite.actors.features.files.transfers import BookmarkedSnapshot, Exports
-from raylite.actors.features.live.watchers import LongPolls
+from raylite.actors.features.files.transfers import BookmarkedSnapshot, ExportRequestHandler
+from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.hosting import ProcessContext
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, wall_seconds
@@ -27,20 +27,20 @@ from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.replica.database import ReplicaDatabase, VisiblePosition
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.replica.subscription import LogSubscription
-from raylite.actors.scheduler.cursors import Cursor, Cursors
+from raylite.actors.scheduler.cursors import Cursor, CursorManager
 from raylite.actors.scheduler.past_read import read_past_state
 from raylite.actors.scheduler.read_pool import ReadResult
-from raylite.actors.scheduler.request import Request
+from raylite.actors.scheduler.request import ScheduledRequest
 from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.service import Service
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.service.service import ActorService
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.cursor import CursorRequest
 from raylite.policies.errors import (
     BookmarkError,
@@ -53,13 +53,13 @@ from raylite.policies.errors import (
 )
 from raylite.policies.features.transfer import CloseTransfer, OpenExport, ReadExport
 from raylite.policies.query import Answer, Failure, Query, Watch
-from raylite.policies.read_counts import ReadCounts
-from raylite.policies.status import ActorStatus, FileCheck
+from raylite.policies.read_counts import InProcessReadCounts
+from raylite.policies.status import ActorStatus, DatabaseFileCheck
 from raylite.policies.system import ReplicaConfig, Settings, primary_name, replica_name
 
 
-class Replica(Service):
-    """A read replica of one database in one region. `_subscription` is set once its database file is open."""
+class Replica(ActorService):
+    """A read replica of one database in one region. `_log_subscription` is set once its database file is open."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class Replica(Service):
         hosting: ProcessContext | None = None,
     ) -> None:
         self.config = config
-        self.hosting = hosting or ProcessContext.dedicated(
+        self.hosting = hosting or ProcessContext.for_dedicated_actor(
             config.database, settings.config, surroundings.crash
         )
         super().__init__(
@@ -80,18 +80,18 @@ class Replica(Service):
             host=self.hosting.host,
         )
         self._pending_reads = PendingReads(self.crash_soon)
-        workers = DatabaseWorkers(config.database, surroundings.crash, self.hosting.resources)
-        self._local = ReplicaDatabase(
+        workers = DatabaseWorkers(config.database, surroundings.crash, self.hosting.sql_resources)
+        self._replica_database = ReplicaDatabase(
             config.database_id, config.database, settings, workers, self._pending_reads
         )
-        self._visible = VisiblePosition(origin(config.database_id))
-        self._subscription: LogSubscription | None = None
-        self._exports: Exports | None = None
-        self._cursors: Cursors | None = None
+        self._visible_position = VisiblePosition(initial_bookmark(config.database_id))
+        self._log_subscription: LogSubscription | None = None
+        self._exports: ExportRequestHandler | None = None
+        self._cursors: CursorManager | None = None
         self._time_travel: ReplicaTimeTravel | None = None
-        self.watchers: LongPolls | None = None
+        self.watchers: LongPollServer | None = None
         self.idleness = IdleTimer()
-        self._open_finished_event, self._shutdown = asyncio.Event(), SharedShutdown()
+        self._file_open_finished_event, self._shared_shutdown = asyncio.Event(), SharedShutdown()
         self.spawn(self._start())
 
     async def up(self) -> None:
@@ -101,43 +101,59 @@ class Replica(Service):
         """
         if self.is_guest:
             with suppress(TimeoutError):
-                async with asyncio.timeout(limits.START_SECONDS):
-                    await self._open_finished_event.wait()
+                async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS):
+                    await self._file_open_finished_event.wait()
 
     async def _start(self) -> None:
         config = self.config
-        certain = await self._local.open(self.path(config.directory), self._check_history)
-        self._visible.position = certain
+        certain = await self._replica_database.open(
+            self.data_subdirectory(config.directory), self._check_primary_has_position
+        )
+        self._visible_position.position = certain
         log = core.ReplicaLog(config.database_id, certain)
         if self.settings.cold:
-            self._time_travel = ReplicaTimeTravel(self.settings, config.database_id, self.path("past"))
-        self._exports = Exports(self.name, await threads.run(Spool, self._local.spool), self._snapshot)
-        self._cursors = Cursors(
-            config.database, self._local.spool, self.settings.config, self.responder, self._on_corrupt_cursor
+            self._time_travel = ReplicaTimeTravel(
+                self.settings, config.database_id, self.data_subdirectory("past")
+            )
+        self._exports = ExportRequestHandler(
+            self.name,
+            await threads.run_in_thread(Spool, self._replica_database.spool_directory),
+            self._take_export_snapshot,
         )
-        self.idleness.holds += self._exports.any_open, self._cursors.any_open
+        self._cursors = CursorManager(
+            config.database,
+            self._replica_database.spool_directory,
+            self.settings.config,
+            self.query_responder,
+            self._on_corrupt_cursor,
+        )
+        self.idleness.busy_checks += self._exports.has_open_exports, self._cursors.has_open_cursors
         if not self.is_fenced:
-            self._subscription = LogSubscription(self, config.database, log, self._local, self._visible)
-        self._open_finished_event.set()
+            self._log_subscription = LogSubscription(
+                self, config.database, log, self._replica_database, self._visible_position
+            )
+        self._file_open_finished_event.set()
 
-    async def _check_history(self, position: Bookmark) -> Bookmark | None:
+    async def _check_primary_has_position(self, position: Bookmark) -> Bookmark | None:
         """Ask the primary whether its log has `position`. Return None if so, or else where that log starts.
 
         Without a response, trust cold storage and return None, so that a partitioned region can still read.
         """
         request = m.ReadChunks(self.config.database_id, "", position, 0)
         with suppress(TimeoutError):
-            async with asyncio.timeout(limits.COLD_CHECK_SECONDS):
+            async with asyncio.timeout(limits.COLD_ENTRY_VALIDATION_TIMEOUT_SECONDS):
                 while True:
                     with suppress(Error):
-                        reply = await self.ask_once(primary_name(self.config.database), request)
+                        reply = await self.request_over_new_connection(
+                            primary_name(self.config.database), request
+                        )
                         return reply.base if isinstance(reply, m.PositionNotFound) else None
-                    await asyncio.sleep(limits.LOOKUP_RETRY_SECONDS)
+                    await asyncio.sleep(limits.ACTOR_LOOKUP_RETRY_SECONDS)
         return None
 
     # Requests
 
-    def handle(
+    def handle_request(
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
         """Handle a client's request.
@@ -145,30 +161,30 @@ class Replica(Service):
         The primary's log arrives separately, on the connection that the replica dialled.
         """
         self._check_running()
-        self.idleness.end()
+        self.idleness.reset()
         if isinstance(payload, Query) and payload.database == self.config.database_id:
             if payload.watch is not None:
-                return self._watch(payload, payload.watch)
-            return self._try_read(payload) or self._wait_or_forward(payload)
+                return self._submit_live_query(payload, payload.watch)
+            return self._try_read(payload) or self._wait_or_forward_query(payload)
         if isinstance(payload, CursorRequest) and self._cursors is not None:
-            return self._cursors.handle(payload)
+            return self._cursors.handle_request(payload)
         if isinstance(payload, OpenExport | ReadExport | CloseTransfer) and self._exports is not None:
-            return self._exports.answer(payload)
+            return self._exports.handle_request(payload)
         raise Unreachable(self.name, "the replica is still starting, or serves a different database")
 
-    def _watch(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
+    def _submit_live_query(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
         if self.watchers is None:
-            self.watchers = LongPolls(
-                self, self.hosting.watch_budget, self._get_log_progress, self.idleness, primary=False
+            self.watchers = LongPollServer(
+                self, self.hosting.live_query_budget, self._get_log_progress, self.idleness, primary=False
             )
-            self._visible.on_advance = self.watchers.committed
+            self._visible_position.on_advance = self.watchers.on_commit
         return self.watchers.submit(query, watch)
 
     def _get_log_progress(self) -> tuple[Bookmark, LogHistory]:
         """Return the visible position and the log's history for live queries. Raises if not yet caught up."""
-        if self._subscription is None or not self._local.can_serve:
+        if self._log_subscription is None or not self._replica_database.can_serve_reads:
             raise Unreachable(self.name, "the replica has not caught up with the primary yet")
-        return self._visible.position, self._subscription.log.history
+        return self._visible_position.position, self._log_subscription.replica_log.log_history
 
     def _check_running(self) -> None:
         if self.is_fenced:
@@ -182,73 +198,77 @@ class Replica(Service):
         `waited` is the time in seconds since the query arrived.
         """
         self._check_running()
-        subscription = self._subscription
+        subscription = self._log_subscription
         if (
             subscription is None
-            or not self._local.can_serve
+            or not self._replica_database.can_serve_reads
             or query.primary
             or query.at
             or query.transaction
         ):
             return None
         if query.bookmark:
-            bookmark, history = Bookmark.parse(query.bookmark), subscription.log.history
+            bookmark, history = Bookmark.parse(query.bookmark), subscription.replica_log.log_history
             history.check_same_database(bookmark)
-            if not self._visible.covers(bookmark):
+            if not self._visible_position.has_reached(bookmark):
                 return None
-            history.check(bookmark)
+            history.check_bookmark(bookmark)
         seconds = min(query.seconds, self.settings.config.max_query_seconds)
         arrived = boottime() - waited
-        found = self._local.reads.read_inline(query, seconds - waited)
-        if found is not None and not (found[0].forward or isinstance(found[0].error, Corrupt)):
-            return self.responder.answer(query, *found, arrived)
-        return self._respond(Request(query, arrived, seconds), found)
+        found = self._replica_database.read_pool.try_read_on_event_loop(query, seconds - waited)
+        if found is not None and not (found[0].needs_writer or isinstance(found[0].error, Corrupt)):
+            return self.query_responder.build_response(query, *found, arrived)
+        return self._finish_read(ScheduledRequest(query, arrived, seconds), found)
 
-    async def _respond(self, request: Request, found: ReadResult | None) -> Payload | None:
+    async def _finish_read(self, request: ScheduledRequest, found: ReadResult | None) -> Payload | None:
         """Return the response to a read, running it in the read pool unless `found` already holds its result.
 
         A query that the replica cannot serve is forwarded to the primary.
         """
         query, request.cursor = request.query, self._prepare_cursor(request.query)
         try:
-            with self.idleness.ended(query):
-                execution, position = found or await self._pending_reads.run(self._local.reads, request)
+            with self.idleness.track_query(query):
+                execution, position = found or await self._pending_reads.run(
+                    self._replica_database.read_pool, request
+                )
             self._check_running()
             if isinstance(execution.error, Corrupt):
-                return await self._forward_and_rebuild(query, request.deadline, execution.error)
-            if execution.forward:
-                return await self._forward(query, request.deadline)
+                return await self._forward_query_and_rebuild_file(query, request.deadline, execution.error)
+            if execution.needs_writer:
+                return await self._forward_to_primary(query, request.deadline)
         except Error as failed:
-            return self.responder.fail(failed)
-        return self.responder.answer(query, execution, position, request.arrived)
+            return self.query_responder.build_failure_response(failed)
+        return self.query_responder.build_response(query, execution, position, request.arrived_at)
 
-    async def _wait_or_forward(self, query: Query) -> Payload | None:
+    async def _wait_or_forward_query(self, query: Query) -> Payload | None:
         """Serve a query that must wait for its bookmark, reads a past state, or must be forwarded to the primary."""
-        with self.idleness.ended(query):
+        with self.idleness.track_query(query):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
             if query.at and self._time_travel is not None and not query.primary:
                 found = await self._time_travel.read(query, deadline, self._prepare_cursor(query))
                 if found is not None:
-                    return self.responder.answer(query, *found, deadline - query.seconds)
-            if not (query.at or query.primary) and await self._has_reached(query.bookmark):
+                    return self.query_responder.build_response(query, *found, deadline - query.seconds)
+            if not (query.at or query.primary) and await self._wait_for_bookmark(query.bookmark):
                 answer = self._try_read(query, boottime() - began)
                 if answer is not None:
                     return answer if isinstance(answer, Answer | Failure) else await answer
             try:
-                return await self._forward(query, deadline)
+                return await self._forward_to_primary(query, deadline)
             except Error as failed:
-                return self.responder.fail(failed)
+                return self.query_responder.build_failure_response(failed)
 
-    async def _forward_and_rebuild(self, query: Query, deadline: float, error: Corrupt) -> Payload | None:
+    async def _forward_query_and_rebuild_file(
+        self, query: Query, deadline: float, error: Corrupt
+    ) -> Payload | None:
         """Forward a query that found the file corrupt to the primary, and return the primary's response.
 
         Unless the primary reports corruption too, the replica restarts with an empty database.
         """
-        answer = await self._forward(query, deadline)
+        answer = await self._forward_to_primary(query, deadline)
         if not self.is_fenced and not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
-            self._local.invalidate_file()
-            self.surroundings.crash(error)
+            self._replica_database.invalidate_file()
+            self.environment.crash(error)
         return answer
 
     def _prepare_cursor(self, query: Query) -> Cursor | None:
@@ -260,34 +280,38 @@ class Replica(Service):
         The cursor has already sent rows, so its query cannot be forwarded to the primary.
         """
         if not self.is_fenced:
-            self._local.invalidate_file()
+            self._replica_database.invalidate_file()
             self.crash_soon(error)
 
-    async def _snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
+    async def _take_export_snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
         """Take a read snapshot for an export, with its exact bookmark, once the request's bookmark is visible."""
-        if request.database != self.config.database_id or not await self._has_reached(request.bookmark):
+        if request.database != self.config.database_id or not await self._wait_for_bookmark(
+            request.min_bookmark
+        ):
             raise Unreachable(
-                self.name, f"the replica has not caught up with {request.bookmark or 'the primary'} yet"
+                self.name, f"the replica has not caught up with {request.min_bookmark or 'the primary'} yet"
             )
         self._check_running()
-        return BookmarkedSnapshot(*await self._local.snapshot())
+        return BookmarkedSnapshot(*await self._replica_database.take_snapshot())
 
-    async def _has_reached(self, bookmark_text: str) -> bool:
+    async def _wait_for_bookmark(self, bookmark_text: str) -> bool:
         """Wait briefly for a bookmark, and return whether it is visible. Raise `BookmarkError` if it never can be."""
-        if self._subscription is None:
+        if self._log_subscription is None:
             return False
         if not bookmark_text:
-            return self._local.can_serve
-        bookmark, history = Bookmark.parse(bookmark_text), self._subscription.log.history
+            return self._replica_database.can_serve_reads
+        bookmark, history = Bookmark.parse(bookmark_text), self._log_subscription.replica_log.log_history
         history.check_same_database(bookmark)
-        if not await self._visible.wait_for(bookmark, lambda: self._local.can_serve):
+        if not await self._visible_position.wait_for_bookmark(
+            bookmark, lambda: self._replica_database.can_serve_reads
+        ):
             return False
-        history.check(bookmark)
+        history.check_bookmark(bookmark)
         return True
 
-    async def _forward(self, query: Query, deadline: float) -> Payload | None:
+    async def _forward_to_primary(self, query: Query, deadline: float) -> Payload | None:
         """Forward a query to the primary, and return its response."""
-        connection = self._subscription.connection if self._subscription else None
+        connection = self._log_subscription.connection if self._log_subscription else None
         if connection is None:
             raise Unreachable(
                 primary_name(self.config.database),
@@ -308,7 +332,7 @@ class Replica(Service):
     @property
     def position(self) -> Bookmark | None:
         """The newest entry that readers see, or None while the replica cannot serve reads."""
-        return self._visible.position if self._local.can_serve else None
+        return self._visible_position.position if self._replica_database.can_serve_reads else None
 
     @property
     def memory_bytes(self) -> int:
@@ -316,25 +340,25 @@ class Replica(Service):
 
         Unlike a primary, a replica keeps no recent log entries or idempotency keys in memory.
         """
-        return self._subscription.log.history.memory_bytes if self._subscription else 0
+        return self._log_subscription.replica_log.log_history.memory_bytes if self._log_subscription else 0
 
     def fence(self) -> None:
         """Stop serving reads and applying log entries at once. See `Service.fence`."""
-        self._local.closing = True
-        self._local.stop_reads()
+        self._replica_database.is_closing = True
+        self._replica_database.stop_reads()
         if self._cursors is not None:
             self._cursors.stop()
         if self.watchers is not None:
             self.watchers.stop()
-        self._open_finished_event.set()
-        if self._subscription is not None:
-            self._subscription.close()
+        self._file_open_finished_event.set()
+        if self._log_subscription is not None:
+            self._log_subscription.close()
         super().fence()
 
     async def stop(self) -> None:
         """Fence the replica, close its database and unlock its directory, in that order."""
         self.fence()
-        await self._shutdown.run(self._close)
+        await self._shared_shutdown.run(self._close)
 
     async def _close(self) -> None:
         await super().stop()
@@ -342,30 +366,33 @@ class Replica(Service):
             await self._exports.stop()
         if self._cursors is not None:
             await self._cursors.close()
-        await self._local.close()
+        await self._replica_database.close()
         await self.hosting.release()
 
-    async def check(self) -> FileCheck:
+    async def check(self) -> DatabaseFileCheck:
         """Check the whole database file for corruption. Raise `Unreachable` if it is not open yet."""
-        return await self._local.check(self.name, self.region)
+        return await self._replica_database.check_integrity(self.name, self.region)
 
-    async def count_reads(self, database_id: str, counts: ReadCounts) -> None:
+    async def count_reads(self, database_id: str, counts: InProcessReadCounts) -> None:
         """Add the reads that a client ran directly on the replica's file to the query statistics.
 
         Counts for an earlier database with the same name are ignored.
         """
         if database_id == self.config.database_id:
-            self.responder.count_reads(counts)
+            self.query_responder.count_in_process_reads(counts)
 
-    def under_way(self) -> Collection[tuple[Query, float]]:
+    def queries_in_progress(self) -> Collection[tuple[Query, float]]:
         """Return the queries in progress and the running cursors, each with its start time."""
-        return (*self.idleness.queries.values(), *(self._cursors.running if self._cursors else ()))
+        return (
+            *self.idleness.queries_in_progress.values(),
+            *(self._cursors.running_queries if self._cursors else ()),
+        )
 
     async def status(self) -> ActorStatus:
         """Return the replica's state, position, lag and problems."""
-        subscription, local = self._subscription, self._local
+        subscription, local = self._log_subscription, self._replica_database
         connected = subscription is not None and subscription.connection is not None
-        problems = self.port_problems() + (() if connected else ("no connection to the primary",))
+        problems = self.listen_port_errors() + (() if connected else ("no connection to the primary",))
         if local.disk_full_error is not None:
             problems = (
                 *problems,
@@ -373,16 +400,17 @@ class Replica(Service):
                 f"{local.disk_full_error.summary}. Free space "
                 "on that disk. The replica then resumes automatically",
             )
-        lag_ms = self._visible.recent_lag_ms if connected and local.disk_full_error is None else None
+        lag_ms = self._visible_position.recent_lag_ms if connected and local.disk_full_error is None else None
         return ActorStatus(
-            self.name, "replica", self.region, os.getpid(), "serving" if local.can_serve else "catching up",
-            subscription.log.epoch if subscription else 0, str(self._visible.position), lag_ms, local.wal_bytes,
-            problems=problems, idle_seconds=self.idleness.seconds, work=self.responder.work,
-            under_way=len(self.under_way()), confirm_lag_ms=self._visible.lag_ms,
+            self.name, "replica", self.region, os.getpid(), "serving" if local.can_serve_reads else "catching up",
+            subscription.replica_log.epoch if subscription else 0, str(self._visible_position.position),
+            lag_ms, local.wal_bytes,
+            problems=problems, idle_seconds=self.idleness.idle_seconds, work=self.query_responder.query_totals,
+            under_way=len(self.queries_in_progress()), confirm_lag_ms=self._visible_position.lag_ms,
         )  # fmt: skip
 
 
-_FORWARDED_ERRORS = (BookmarkError, Corrupt, ForeignDirectory, StorageFull, Unreachable)
+_RESTORE_ERRORS_FOR_PRIMARY_FALLBACK = (BookmarkError, Corrupt, ForeignDirectory, StorageFull, Unreachable)
 
 
 class ReplicaTimeTravel:
@@ -396,12 +424,12 @@ class ReplicaTimeTravel:
 
     def __init__(self, settings: Settings, database_id: str, directory: Path) -> None:
         self._settings, self._database_id = settings, database_id
-        self._cache = PastStateCache(directory, RealFileSystem(), wall_seconds)
+        self._file_cache = TimeTravelFileCache(directory, RealFileSystem(), wall_seconds)
         self._restore_lock, self._restore_tasks = asyncio.Lock(), dict[str, asyncio.Task[Path]]()
 
     async def read(
         self, query: Query, deadline: float, cursor: Cursor | None = None
-    ) -> tuple[Execution, Bookmark] | None:
+    ) -> tuple[ExecutionResult, Bookmark] | None:
         """Run a query as of `query.at`. Return None if this node cannot restore that state, or the query writes."""
         goal, restore = Bookmark.parse(query.at), self._restore_tasks.get(query.at)
         if restore is None:
@@ -414,7 +442,7 @@ class ReplicaTimeTravel:
         try:
             async with asyncio.timeout(deadline - boottime()):
                 path = await asyncio.shield(restore)  # a retry of the query can still use the file
-        except (TimeoutError, *_FORWARDED_ERRORS):
+        except (TimeoutError, *_RESTORE_ERRORS_FOR_PRIMARY_FALLBACK):
             return None
         try:
             execution = await asyncio.to_thread(
@@ -424,17 +452,19 @@ class ReplicaTimeTravel:
             )
         except Unreachable:  # the file was evicted from the cache
             return None
-        return None if execution.forward else (execution, goal)
+        return None if execution.needs_writer else (execution, goal)
 
     async def _restore(self, goal: Bookmark) -> Path:
         async with self._restore_lock:
-            return await asyncio.to_thread(self._file, goal)
+            return await asyncio.to_thread(self._get_or_restore_file, goal)
 
     def _on_restore_finished(self, at: str, restore: asyncio.Task[Path]) -> None:
         del self._restore_tasks[at]
         if not restore.cancelled():
             restore.exception()  # retrieve the error, because all waiters may have left
 
-    def _file(self, goal: Bookmark) -> Path:
+    def _get_or_restore_file(self, goal: Bookmark) -> Path:
         settings = self._settings
-        return self._cache.file(open_archive(settings.cold, settings.system_id, self._database_id), goal)
+        return self._file_cache.get_or_restore_file(
+            open_archive(settings.cold, settings.system_id, self._database_id), goal
+        )

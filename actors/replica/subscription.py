@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.platform.machine import boottime
-from raylite.actors.replica.database import Change, ReplicaDatabase, VisiblePosition
-from raylite.actors.service.links import ActorLink
-from raylite.actors.service.service import Service
+from raylite.actors.replica.database import ReplicaDatabase, ReplicaFileChange, VisiblePosition
+from raylite.actors.service.links import ReconnectingActorLink
+from raylite.actors.service.service import ActorService
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, HandlerResult
 from raylite.policies import limits
@@ -33,17 +33,22 @@ class LogSubscription:
 
     def __init__(
         self,
-        service: Service,
+        service: ActorService,
         database: str,
         log: core.ReplicaLog,
         local: ReplicaDatabase,
         visible: VisiblePosition,
     ) -> None:
-        self.log = log
-        self._service, self._database, self._local, self._visible = service, database, local, visible
-        self._heard_at: float | None = None
-        self._is_primary_on_demand = False
-        self._link = ActorLink(
+        self.replica_log = log
+        self._service, self._database_name, self._replica_database, self._visible_position = (
+            service,
+            database,
+            local,
+            visible,
+        )
+        self._last_primary_message_at: float | None = None
+        self._primary_skips_idle_heartbeats = False
+        self._primary_link = ReconnectingActorLink(
             service,
             primary_name(database),
             on_up=self._subscribe,
@@ -56,18 +61,18 @@ class LogSubscription:
 
     def close(self) -> None:
         """Close the connection to the primary, and stop reconnecting."""
-        self._link.close()
+        self._primary_link.close()
 
     @property
     def connection(self) -> Connection | None:
         """The connection to the primary, or None while there is none."""
-        return self._link.connection
+        return self._primary_link.connection
 
     def _subscribe(self, connection: Connection) -> None:
         """Ask the primary to stream its log. A primary that is still starting refuses, and is dialled again."""
-        log, service = self.log, self._service
-        message = m.Follow(log.database, service.name, service.region, log.published, log.epoch)
-        connection.post(message, lambda reply: self._on_subscribed(connection, reply))
+        log, service = self.replica_log, self._service
+        message = m.Follow(log.database, service.name, service.region, log.published_position, log.epoch)
+        connection.send_with_callback(message, lambda reply: self._on_subscribed(connection, reply))
 
     def _on_subscribed(self, connection: Connection, reply: Payload | Error | None) -> None:
         if isinstance(reply, Error):
@@ -81,17 +86,17 @@ class LogSubscription:
         """
         if self._service.is_fenced:
             raise Unreachable(self._service.name, "the replica has stopped")
-        self._heard_at = boottime()
+        self._last_primary_message_at = boottime()
         match payload:
             case m.Append():
-                self._is_primary_on_demand = payload.on_demand
+                self._primary_skips_idle_heartbeats = payload.on_demand
                 if payload.newest is not None:
-                    self._local.set_catch_up_target(payload.newest)
-                if self._local.disk_full_error is not None:
+                    self._replica_database.set_catch_up_target(payload.newest)
+                if self._replica_database.disk_full_error is not None:
                     return None
-                effects = self.log.receive(payload)
+                effects = self.replica_log.receive(payload)
             case m.Diverged():
-                effects = self.log.on_diverged(payload)
+                effects = self.replica_log.on_diverged(payload)
             case _:
                 raise Unreachable(
                     self._service.name, f"unexpected {type(payload).__name__} message from the primary"
@@ -103,44 +108,44 @@ class LogSubscription:
 
         Returns a future of the reply if the changes to the file were queued.
         """
-        changes, reply = list[Change](), None
+        changes, reply = list[ReplicaFileChange](), None
         for effect in effects:
             if isinstance(effect, core.ReplyToLeader):
                 reply = effect.message
             elif isinstance(effect, core.Rebuild):
-                self._rebuild(effect.reason)
+                self._discard_file_and_restart(effect.reason)
                 return None
             else:
                 changes.append(effect)
         if not changes:
             return reply
         try:
-            applied = self._local.apply(changes)
+            applied = self._replica_database.apply_changes(changes)
         except Exception as error:  # noqa: BLE001 - it is judged as if the thread had met it
-            return self._applied(changes, reply, error)
+            return self._on_changes_applied(changes, reply, error)
         return (
-            self._applied(changes, reply, None)
+            self._on_changes_applied(changes, reply, None)
             if applied is None
             else self._reply_when_applied(changes, reply, applied)
         )
 
     def _reply_when_applied(
-        self, changes: Sequence[Change], reply: Payload | None, applied: asyncio.Future[None]
+        self, changes: Sequence[ReplicaFileChange], reply: Payload | None, applied: asyncio.Future[None]
     ) -> asyncio.Future[Payload | None]:
         deferred: asyncio.Future[Payload | None] = asyncio.get_running_loop().create_future()
 
         def end(applied: asyncio.Future[None]) -> None:
             stopped = Unreachable(self._service.name, "the thread that applies log entries was stopped")
             error = stopped if applied.cancelled() else applied.exception()
-            result = self._applied(changes, reply, error)
+            result = self._on_changes_applied(changes, reply, error)
             if not deferred.done():
                 deferred.set_result(result)
 
         applied.add_done_callback(end)
         return deferred
 
-    def _applied(
-        self, changes: Sequence[Change], reply: Payload | None, error: BaseException | None
+    def _on_changes_applied(
+        self, changes: Sequence[ReplicaFileChange], reply: Payload | None, error: BaseException | None
     ) -> Payload | None:
         """Advance the visible position after changes were applied. Return the reply, or None if they failed."""
         if self._service.is_fenced:
@@ -149,16 +154,18 @@ class LogSubscription:
             self._service.spawn(self._wait_for_disk_space(error))
             return None
         if error is not None:
-            if not self._local.closing:
-                self._crash(error)
+            if not self._replica_database.is_closing:
+                self._crash_replica(error)
             return None
         for change in changes:
             if isinstance(change, core.Publish):
-                self._visible.advance(change)
-        if self._local.is_wal_over_limit:
-            self._rebuild("a long-running read blocked checkpoints until the WAL reached its size limit")
-        elif self._local.is_checkpoint_due:
-            self._service.spawn(self._local.checkpoint())
+                self._visible_position.advance(change)
+        if self._replica_database.is_wal_over_limit:
+            self._discard_file_and_restart(
+                "a long-running read blocked checkpoints until the WAL reached its size limit"
+            )
+        elif self._replica_database.is_checkpoint_due:
+            self._service.spawn(self._replica_database.checkpoint())
         return reply
 
     async def _wait_for_disk_space(self, error: StorageFull) -> None:
@@ -166,29 +173,29 @@ class LogSubscription:
 
         The primary then asks where to resume its stream.
         """
-        if self._local.disk_full_error is not None:
+        if self._replica_database.disk_full_error is not None:
             return
-        self._local.disk_full_error = error
+        self._replica_database.disk_full_error = error
         try:
-            self.log.roll_back(await self._local.discard_unpublished())
+            self.replica_log.roll_back(await self._replica_database.discard_unpublished_entries())
         except Corrupt as corruption:
-            self._crash(corruption)
+            self._crash_replica(corruption)
             return
         await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
-        self._local.resume()
+        self._replica_database.resume_after_disk_full()
         if (
-            self._is_primary_on_demand and self.connection is not None
+            self._primary_skips_idle_heartbeats and self.connection is not None
         ):  # such a primary stops probing a silent replica
             self.connection.close("the replica asks for the log again after its disk was full")
 
-    def _crash(self, error: BaseException) -> None:
+    def _crash_replica(self, error: BaseException) -> None:
         """Crash the replica, because its in-memory log has entries that the file lacks. Only a restart repairs that."""
-        self._service.surroundings.crash(error)
+        self._service.environment.crash(error)
 
-    def _rebuild(self, reason: str) -> None:
+    def _discard_file_and_restart(self, reason: str) -> None:
         """Discard an unusable database file and crash the replica, whose next process starts with an empty file."""
-        self._local.invalidate_file()
-        self._service.surroundings.crash(
+        self._replica_database.invalidate_file()
+        self._service.environment.crash(
             Unreachable(
                 self._service.name, reason, "The replica restarts and rebuilds its copy automatically."
             )
@@ -197,10 +204,10 @@ class LogSubscription:
     async def _send_heartbeats(self) -> None:
         """Send heartbeats to in-process readers, and report a silent primary to the registry."""
         while True:
-            self._local.heartbeat()
+            self._replica_database.write_heartbeat()
             await asyncio.sleep(limits.LEASE_SECONDS / 4)
-            if self._is_primary_on_demand or self._heard_at is None:
+            if self._primary_skips_idle_heartbeats or self._last_primary_message_at is None:
                 continue
-            if boottime() - self._heard_at > 2 * limits.LEASE_SECONDS:
-                self._heard_at = boottime()
-                await self._service.surroundings.peers.report_missing(self._database)
+            if boottime() - self._last_primary_message_at > 2 * limits.LEASE_SECONDS:
+                self._last_primary_message_at = boottime()
+                await self._service.environment.peers.report_primary_missing(self._database_name)

@@ -14,7 +14,7 @@ import msgspec
 
 from raylite.actors.platform import machine
 from raylite.actors.replica.wal_index import IndexHeader, WalIndex
-from raylite.actors.storage.files import WalIo
+from raylite.actors.storage.files import WalFileOperations
 from raylite.actors.storage.wal_format import (
     FRAME_BYTES,
     FRAME_HEADER_BYTES,
@@ -31,20 +31,20 @@ from raylite.policies.errors import Corrupt
 class WalPosition(msgspec.Struct, frozen=True):
     """A position in the WAL: the number of frames up to it, and the running checksum of the last one."""
 
-    frames: int
+    frame_count: int
     checksum: Checksum
 
 
 class AppendedFrames(msgspec.Struct, frozen=True):
     """The range of WAL frames that one call of `WalAppender.append` wrote.
 
-    `withheld_header` is the first frame's real header if zeros were written in its place to hide an
+    `deferred_first_frame_header` is the first frame's real header if zeros were written in its place to hide an
     uncommitted entry from WAL recovery. Otherwise it is empty.
     """
 
     start: WalPosition
     end: WalPosition
-    withheld_header: bytes
+    deferred_first_frame_header: bytes
 
 
 class WalAppender:
@@ -54,37 +54,37 @@ class WalAppender:
     The frames between them are in the file and in the index. A failed `append` changes neither position.
     """
 
-    def __init__(self, wal: Path, index: WalIndex, medium: WalIo) -> None:
+    def __init__(self, wal: Path, index: WalIndex, medium: WalFileOperations) -> None:
         """Open an empty WAL that SQLite has created."""
-        self._medium, self._wal_index = medium, index
+        self._wal_io, self._wal_index = medium, index
         self._fd = os.open(wal, os.O_RDWR | os.O_CLOEXEC)
         self._byte_order: ByteOrder = native_byte_order()
         self._checkpoint_sequence = 0
-        self._start_empty_wal(index.header())
+        self._start_empty_wal(index.read_header())
 
     @property
-    def size(self) -> int:
+    def size_bytes(self) -> int:
         """The size of the WAL in bytes, up to the last appended frame."""
-        return frame_offset(self.end.frames + 1)
+        return frame_offset(self.end.frame_count + 1)
 
-    def detect_restart(self) -> bool:
+    def detect_wal_restart(self) -> bool:
         """Return whether SQLite has restarted the WAL. If so, continue from its empty state, with its new salts."""
-        header = self._wal_index.header()
+        header = self._wal_index.read_header()
         if header == self._published_header:
             return False
         self._start_empty_wal(header)
         return True
 
     def _start_empty_wal(self, header: IndexHeader) -> None:
-        if header.frames:
+        if header.committed_frame_count:
             raise Corrupt(
                 "a SQLite WAL file",
-                f"{header.frames} frames",
+                f"{header.committed_frame_count} frames",
                 "another SQLite connection wrote to the replica's WAL",
             )
-        self._salts = header.salts if any(header.salts) else machine.here.token(8)
+        self._salts = header.salts if any(header.salts) else machine.current_machine.secure_random_bytes(8)
         encoded, start = WalHeader(self._byte_order, self._checkpoint_sequence, self._salts).encode()
-        self._medium.write(self._fd, encoded, 0)
+        self._wal_io.write(self._fd, encoded, 0)
         self._checkpoint_sequence += 1
         self._published_header = header
         self.published = self.end = WalPosition(0, start)
@@ -92,7 +92,7 @@ class WalAppender:
     def append(self, frames: bytearray, *, starts_entry: bool) -> AppendedFrames:
         """Append frames to the WAL, invisibly to readers. Their page number and commit fields must be set.
 
-        With `starts_entry`, the first frame's header is written as zeros until `write_withheld_header` is
+        With `starts_entry`, the first frame's header is written as zeros until `write_deferred_frame_header` is
         called.
         """
         start, count = self.end, len(frames) // FRAME_BYTES
@@ -100,42 +100,48 @@ class WalAppender:
         total = fill_frame_checksums(frames, self._salts, start.checksum, self._byte_order)
         withheld_header = bytes(frames[:FRAME_HEADER_BYTES]) if starts_entry else b""
         frames[: len(withheld_header)] = bytes(len(withheld_header))
-        self._medium.write(self._fd, frames, frame_offset(start.frames + 1))
-        self._wal_index.reserve(start.frames + count)
-        for frame, page in enumerate(pages, start.frames + 1):
-            self._wal_index.add(frame, page)
-        self.end = WalPosition(start.frames + count, total)
+        self._wal_io.write(self._fd, frames, frame_offset(start.frame_count + 1))
+        self._wal_index.reserve_frames(start.frame_count + count)
+        for frame, page in enumerate(pages, start.frame_count + 1):
+            self._wal_index.add_frame(frame, page)
+        self.end = WalPosition(start.frame_count + count, total)
         return AppendedFrames(start, self.end, withheld_header)
 
-    def write_withheld_header(self, written: AppendedFrames) -> None:
+    def write_deferred_frame_header(self, written: AppendedFrames) -> None:
         """Write the real header of an entry's first frame, after which WAL recovery may accept the entry."""
-        if written.withheld_header:
-            self._medium.write(self._fd, written.withheld_header, frame_offset(written.start.frames + 1))
+        if written.deferred_first_frame_header:
+            self._wal_io.write(
+                self._fd, written.deferred_first_frame_header, frame_offset(written.start.frame_count + 1)
+            )
 
-    def publish(self, end: WalPosition, database_pages: int) -> None:
+    def publish_frames(self, end: WalPosition, database_pages: int) -> None:
         """Make the frames up to `end` visible to readers.
 
         `end` must be the end of a log entry, and all frame headers that `append` zeroed must have been
         written.
         """
         header = IndexHeader(
-            self._published_header.change + 1, end.frames, database_pages, end.checksum, self._salts
+            self._published_header.change_counter + 1,
+            end.frame_count,
+            database_pages,
+            end.checksum,
+            self._salts,
         )
-        self._wal_index.publish(header)
+        self._wal_index.publish_header(header)
         self._published_header = header
         self.published = end
 
     def truncate(self, end: WalPosition) -> None:
         """Discard the frames after `end`. None of them may be published."""
-        assert end.frames >= self.published.frames, "readers may use what is published"
-        self._wal_index.truncate(end.frames)
+        assert end.frame_count >= self.published.frame_count, "readers may use what is published"
+        self._wal_index.truncate(end.frame_count)
         self.end = end
 
     def read(self, written: AppendedFrames) -> bytearray:
         """Read back frames as they were given to `append`, except for their salts and checksums."""
-        size = (written.end.frames - written.start.frames) * FRAME_BYTES
-        frames = bytearray(os.pread(self._fd, size, frame_offset(written.start.frames + 1)))
-        frames[: len(written.withheld_header)] = written.withheld_header
+        size = (written.end.frame_count - written.start.frame_count) * FRAME_BYTES
+        frames = bytearray(os.pread(self._fd, size, frame_offset(written.start.frame_count + 1)))
+        frames[: len(written.deferred_first_frame_header)] = written.deferred_first_frame_header
         return frames
 
     def close(self) -> None:

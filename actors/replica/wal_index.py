@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 
 from raylite.actors.platform import machine
-from raylite.actors.storage.files import WalIo, as_storage_full
+from raylite.actors.storage.files import WalFileOperations, as_storage_full
 from raylite.actors.storage.wal_format import PAGE_SIZE, Checksum, checksum, native_byte_order
 from raylite.policies.errors import Corrupt
 
@@ -32,11 +32,11 @@ HEADER_BYTES: Final = 136
 HASH_SLOTS_PER_BLOCK: Final = 8192
 FIRST_BLOCK_FRAMES: Final = 4062
 """The number of WAL frames that the first block of the WAL-index covers."""
-BLOCK_FRAMES: Final = 4096
+FRAMES_PER_BLOCK: Final = 4096
 """The number of WAL frames that each block of the WAL-index after the first covers."""
 
-_HEADER_COPY_BYTES: Final = 48
-_SLOTS_OFFSET: Final = BLOCK_BYTES - 2 * HASH_SLOTS_PER_BLOCK
+_BYTES_PER_HEADER_COPY: Final = 48
+_HASH_SLOTS_OFFSET: Final = BLOCK_BYTES - 2 * HASH_SLOTS_PER_BLOCK
 _BLOCKS_PER_MMAP: Final = 2
 """The number of blocks per memory map. Every machine allows a map to start at a multiple of 64 KiB."""
 _VERSION: Final = 3_007_000
@@ -48,39 +48,39 @@ class IndexHeader(msgspec.Struct, frozen=True):
     """The fields of the WAL-index header, which stores its numbers in the machine's byte order.
 
     Attributes:
-        change: A counter that increases with each published header.
-        frames: The number of committed frames.
-        database_pages: The size of the database after those frames.
+        change_counter: A counter that increases with each published header.
+        committed_frame_count: The number of committed frames.
+        database_page_count: The size of the database after those frames.
         checksum: The running checksum of the last committed frame.
         salts: The WAL's two salts, 8 bytes in all.
     """
 
-    change: int
-    frames: int
-    database_pages: int
+    change_counter: int
+    committed_frame_count: int
+    database_page_count: int
     checksum: Checksum
     salts: bytes
 
     def encode(self) -> bytes:
         """Encode the header as 48 bytes. The WAL-index stores two copies of them."""
         head = _HEADER_STRUCT.pack(
-            _VERSION, 0, self.change & 0xFFFFFFFF, True, sys.byteorder == "big", PAGE_SIZE,
-            self.frames, self.database_pages, *self.checksum, self.salts,
+            _VERSION, 0, self.change_counter & 0xFFFFFFFF, True, sys.byteorder == "big", PAGE_SIZE,
+            self.committed_frame_count, self.database_page_count, *self.checksum, self.salts,
         )  # fmt: skip
         return head + _CHECKSUM_STRUCT.pack(*checksum(head, (0, 0), native_byte_order()))
 
     @classmethod
     def decode(cls, encoded: bytes) -> IndexHeader:
         """Decode one copy of the header. Raise `Corrupt` if SQLite would reject it."""
-        if len(encoded) != _HEADER_COPY_BYTES:
+        if len(encoded) != _BYTES_PER_HEADER_COPY:
             raise Corrupt(
                 "a replica's SQLite WAL-index",
                 "header",
-                f"header has {len(encoded)} bytes, expected {_HEADER_COPY_BYTES}",
+                f"header has {len(encoded)} bytes, expected {_BYTES_PER_HEADER_COPY}",
             )
         head = encoded[: _HEADER_STRUCT.size]
         version, _, change, is_init, _, _, frames, pages, s1, s2, salts = _HEADER_STRUCT.unpack(head)
-        stored_checksum = _CHECKSUM_STRUCT.unpack(encoded[_HEADER_STRUCT.size : _HEADER_COPY_BYTES])
+        stored_checksum = _CHECKSUM_STRUCT.unpack(encoded[_HEADER_STRUCT.size : _BYTES_PER_HEADER_COPY])
         if (
             not is_init
             or version != _VERSION
@@ -95,24 +95,27 @@ class IndexHeader(msgspec.Struct, frozen=True):
 
 
 class WalIndexBlock(msgspec.Struct, frozen=True):
-    """Views of the page numbers and hash slots in one WAL-index block. Earlier blocks index `frames_before` frames."""
+    """Views of the page numbers and hash slots in one WAL-index block.
 
-    frames_before: int
+    Earlier blocks index `frames_in_earlier_blocks` frames.
+    """
+
+    frames_in_earlier_blocks: int
     memory: memoryview
-    pages: memoryview
-    slots: memoryview
+    page_numbers: memoryview
+    hash_slots: memoryview
 
     @classmethod
-    def at(cls, number: int, memory: memoryview) -> WalIndexBlock:
+    def from_memory(cls, number: int, memory: memoryview) -> WalIndexBlock:
         """Create the views of the block with this number, counted from 0, over its 32 KiB of memory."""
         start = HEADER_BYTES if number == 0 else 0
-        frames_before = 0 if number == 0 else FIRST_BLOCK_FRAMES + (number - 1) * BLOCK_FRAMES
-        pages = memory[start:_SLOTS_OFFSET].cast("I")
-        return cls(frames_before, memory[start:], pages, memory[_SLOTS_OFFSET:].cast("H"))
+        frames_before = 0 if number == 0 else FIRST_BLOCK_FRAMES + (number - 1) * FRAMES_PER_BLOCK
+        pages = memory[start:_HASH_SLOTS_OFFSET].cast("I")
+        return cls(frames_before, memory[start:], pages, memory[_HASH_SLOTS_OFFSET:].cast("H"))
 
-    def release(self) -> None:
+    def release_views(self) -> None:
         """Release the memory views, so that the file can be unmapped."""
-        for view in (self.pages, self.slots, self.memory):
+        for view in (self.page_numbers, self.hash_slots, self.memory):
             view.release()
 
 
@@ -124,46 +127,50 @@ class WalIndex:
     database.
     """
 
-    def __init__(self, path: Path, medium: WalIo) -> None:
+    def __init__(self, path: Path, medium: WalFileOperations) -> None:
         """Map a `-shm` file that SQLite has created."""
-        self._medium = medium
+        self._wal_io = medium
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-        self._maps: list[mmap.mmap] = []
-        self._views: list[memoryview] = []
+        self._mmaps: list[mmap.mmap] = []
+        self._mmap_views: list[memoryview] = []
         self._blocks: list[WalIndexBlock] = []
         self._grow()
 
-    def header(self) -> IndexHeader:
+    def read_header(self) -> IndexHeader:
         """Read the header.
 
         Raise `Corrupt` if its two copies differ, which is impossible without a concurrent writer.
         """
         first, second = (
-            self._views[0][at : at + _HEADER_COPY_BYTES].tobytes() for at in (0, _HEADER_COPY_BYTES)
+            self._mmap_views[0][at : at + _BYTES_PER_HEADER_COPY].tobytes()
+            for at in (0, _BYTES_PER_HEADER_COPY)
         )
         if first != second:
             raise Corrupt("a replica's SQLite WAL-index", "header", "the two copies of the header differ")
         return IndexHeader.decode(first)
 
-    def publish(self, header: IndexHeader) -> None:
+    def publish_header(self, header: IndexHeader) -> None:
         """Store a new header, so that every later read snapshot includes the frames that it counts."""
         encoded = header.encode()
-        self._medium.copy(self._views[0], _HEADER_COPY_BYTES, encoded)
-        self._medium.barrier()
-        self._medium.copy(self._views[0], 0, encoded)
+        self._wal_io.copy_to_mapped_memory(self._mmap_views[0], _BYTES_PER_HEADER_COPY, encoded)
+        self._wal_io.memory_barrier()
+        self._wal_io.copy_to_mapped_memory(self._mmap_views[0], 0, encoded)
 
-    def reserve(self, frames: int) -> None:
-        """Grow the file to index `frames` frames, so that `add` cannot run out of space. Raises `StorageFull`."""
+    def reserve_frames(self, frames: int) -> None:
+        """Grow the file to index `frames` frames, so that `add_frame` cannot run out of space. Raises `StorageFull`."""
         while _block_number_of_frame(frames) >= len(self._blocks):
             self._grow()
 
-    def add(self, frame: int, page: int) -> None:
-        """Record in the index that the next WAL frame holds page number `page`. Readers see it only after `publish`."""
+    def add_frame(self, frame: int, page: int) -> None:
+        """Record in the index that the next WAL frame holds page number `page`.
+
+        Readers see it only after `publish_header`.
+        """
         block = self._blocks[_block_number_of_frame(frame)]
-        index_in_block = frame - block.frames_before
+        index_in_block = frame - block.frames_in_earlier_blocks
         if index_in_block == 1:
-            self._medium.copy(block.memory, 0, bytes(len(block.memory)))
-        slots, slot = block.slots, (page * 383) & (HASH_SLOTS_PER_BLOCK - 1)
+            self._wal_io.copy_to_mapped_memory(block.memory, 0, bytes(len(block.memory)))
+        slots, slot = block.hash_slots, (page * 383) & (HASH_SLOTS_PER_BLOCK - 1)
         for _ in range(index_in_block):
             if not slots[slot]:
                 break
@@ -172,8 +179,8 @@ class WalIndex:
             raise Corrupt(
                 "a replica's SQLite WAL-index", f"frame {frame}", "hash table has more entries than frames"
             )
-        self._medium.put(block.pages, index_in_block - 1, page)
-        self._medium.put(slots, slot, index_in_block)
+        self._wal_io.store_atomically(block.page_numbers, index_in_block - 1, page)
+        self._wal_io.store_atomically(slots, slot, index_in_block)
 
     def truncate(self, frames: int) -> None:
         """Remove the frames after the first `frames` from the index, like `walCleanupHash`. None may be published.
@@ -184,21 +191,21 @@ class WalIndex:
         if not frames:
             return
         block = self._blocks[_block_number_of_frame(frames)]
-        kept = frames - block.frames_before
-        slots = np.frombuffer(block.slots, np.uint16)
+        kept = frames - block.frames_in_earlier_blocks
+        slots = np.frombuffer(block.hash_slots, np.uint16)
         for slot in np.flatnonzero(slots > kept).tolist():
-            self._medium.put(block.slots, slot, 0)
-        beyond = np.frombuffer(block.pages, np.uint32)[kept:]
-        self._medium.copy(block.memory, 4 * kept, bytes(beyond.nbytes))
+            self._wal_io.store_atomically(block.hash_slots, slot, 0)
+        beyond = np.frombuffer(block.page_numbers, np.uint32)[kept:]
+        self._wal_io.copy_to_mapped_memory(block.memory, 4 * kept, bytes(beyond.nbytes))
 
     def close(self) -> None:
         """Unmap and close the file. No connection in this process may still have the database open."""
         for block in self._blocks:
-            block.release()
-        for memory, mapped in zip(self._views, self._maps, strict=True):
+            block.release_views()
+        for memory, mapped in zip(self._mmap_views, self._mmaps, strict=True):
             memory.release()
             mapped.close()
-        self._blocks, self._views, self._maps = [], [], []
+        self._blocks, self._mmap_views, self._mmaps = [], [], []
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
@@ -207,18 +214,18 @@ class WalIndex:
         offset, size = len(self._blocks) * BLOCK_BYTES, _BLOCKS_PER_MMAP * BLOCK_BYTES
         try:
             # storing to a mapped page without a disk block raises SIGBUS
-            machine.here.allocate(self._fd, offset, size)
+            machine.current_machine.allocate(self._fd, offset, size)
         except OSError as error:
             raise as_storage_full(error, "a replica's WAL-index") from error
         mapped = mmap.mmap(self._fd, size, offset=offset)
         memory = memoryview(mapped)
-        self._maps.append(mapped)
-        self._views.append(memory)
+        self._mmaps.append(mapped)
+        self._mmap_views.append(memory)
         for number in range(_BLOCKS_PER_MMAP):
             part = memory[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES]
-            self._blocks.append(WalIndexBlock.at(len(self._blocks), part))
+            self._blocks.append(WalIndexBlock.from_memory(len(self._blocks), part))
 
 
 def _block_number_of_frame(frame: int) -> int:
     """Return the number of the block that indexes a frame."""
-    return (frame - 1 - FIRST_BLOCK_FRAMES) // BLOCK_FRAMES + 1
+    return (frame - 1 - FIRST_BLOCK_FRAMES) // FRAMES_PER_BLOCK + 1

@@ -11,13 +11,13 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final
 
-from raylite.actors.ports.actors import HostMethods, ServiceMethods
-from raylite.actors.ports.peers import Peers
-from raylite.actors.ports.rpc import remote
+from raylite.actors.ports.actors import CommonActorMethods, HostMethods
+from raylite.actors.ports.peers import PeerActorClient
+from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.policies import limits
-from raylite.policies.catalogue import Placement, RouteEntry
+from raylite.policies.catalogue import ActorPlacement, RouteEntry
 from raylite.policies.errors import Error
-from raylite.policies.freshness import CommitHistory, Health
+from raylite.policies.freshness import ActorHealth, CommitHistory
 from raylite.policies.hosting import GuestBookmarks
 from raylite.policies.routes import assumed_health, replicas_and_primary
 
@@ -31,7 +31,7 @@ The replica gets no reads until it has been polled.
 @dataclass(slots=True)
 class _WatchedDatabase:
     route: RouteEntry
-    trail: CommitHistory
+    commit_history: CommitHistory
 
 
 @dataclass(slots=True)
@@ -40,17 +40,17 @@ class _WatchedHost:
 
     Attributes:
         guests: The database of each guest that has a route.
-        bookmarks: The last reported bookmark of each guest that serves.
-        to_check: The guests to evaluate in the next round even if they do not change: new ones and lagging ones.
+        bookmarks_by_actor: The last reported bookmark of each guest that serves.
+        actors_to_check: The guests to evaluate in the next round even if they do not change: new ones and lagging ones.
         has_new_replica: Ends the pause between two rounds early.
     """
 
     guests: dict[str, _WatchedDatabase] = field(default_factory=dict)
-    bookmarks: dict[str, str] = field(default_factory=dict)
-    to_check: dict[str, None] = field(default_factory=dict)
+    bookmarks_by_actor: dict[str, str] = field(default_factory=dict)
+    actors_to_check: dict[str, None] = field(default_factory=dict)
     has_new_replica: asyncio.Event = field(default_factory=asyncio.Event)
-    source: str = ""
-    version: int = 0
+    last_report_source: str = ""
+    last_report_version: int = 0
 
 
 class HealthMonitor:
@@ -67,7 +67,10 @@ class HealthMonitor:
     """
 
     def __init__(
-        self, peers: Peers, notify: Callable[[Collection[str]], None], notify_hosts: Callable[[], None]
+        self,
+        peers: PeerActorClient,
+        notify: Callable[[Collection[str]], None],
+        notify_hosts: Callable[[], None],
     ) -> None:
         self._peers, self._on_health_changed, self._on_silent_hosts_changed = peers, notify, notify_hosts
         self._databases: dict[str, _WatchedDatabase] = {}
@@ -75,10 +78,10 @@ class HealthMonitor:
         self._hosts: dict[str, _WatchedHost] = {}
         self._new_hosts: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
         self._missed_polls: dict[str, int] = {}
-        self.health_by_actor: dict[str, Health] = {}
+        self.health_by_actor: dict[str, ActorHealth] = {}
         self.silent_hosts: frozenset[str] = frozenset()
 
-    def follow(self, route: RouteEntry) -> None:
+    def watch_route(self, route: RouteEntry) -> None:
         """Start to monitor the actors in a database's new route.
 
         Actors that have not moved keep their recorded health.
@@ -87,9 +90,9 @@ class HealthMonitor:
         if before is not None and before.route.database_id != route.database_id:
             before = None
         kept = replicas_and_primary(before.route) if before else ()
-        self.forget(route.name, keep=[copy for copy in replicas_and_primary(route) if copy in kept])
+        self.forget_database(route.name, keep=[copy for copy in replicas_and_primary(route) if copy in kept])
         database = self._databases[route.name] = _WatchedDatabase(
-            route, before.trail if before else CommitHistory()
+            route, before.commit_history if before else CommitHistory()
         )
         for copy in replicas_and_primary(route):
             if not copy.host:
@@ -99,18 +102,18 @@ class HealthMonitor:
                 self._hosts[copy.host] = _WatchedHost()
                 self._new_hosts.put_nowait(copy.host)
             host = self._hosts[copy.host]
-            host.guests[copy.actor], host.to_check[copy.actor] = database, None
+            host.guests[copy.actor], host.actors_to_check[copy.actor] = database, None
             if copy != route.primary and copy not in kept:
                 host.has_new_replica.set()
 
-    def forget(self, name: str, keep: Collection[Placement] = ()) -> None:
+    def forget_database(self, name: str, keep: Collection[ActorPlacement] = ()) -> None:
         """Stop watching a database. Discard the health of its actors, except for those in `keep`."""
         database = self._databases.pop(name, None)
         self._dedicated_databases.pop(name, None)
         for copy in replicas_and_primary(database.route) if database else ():
             if copy.host:
                 self._hosts[copy.host].guests.pop(copy.actor, None)
-                self._hosts[copy.host].to_check.pop(copy.actor, None)
+                self._hosts[copy.host].actors_to_check.pop(copy.actor, None)
             if copy not in keep:
                 self.health_by_actor.pop(copy.actor, None)
                 self._missed_polls.pop(copy.actor, None)
@@ -118,7 +121,7 @@ class HealthMonitor:
     async def run(self) -> None:
         """Poll until cancelled. Each host has its own task, so that a silent one delays no other."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._watch_dedicated())
+            group.create_task(self._watch_dedicated_databases())
             while True:
                 group.create_task(self._watch_host(await self._new_hosts.get()))
 
@@ -126,17 +129,17 @@ class HealthMonitor:
 
     async def _watch_host(self, name: str) -> None:
         host, pause = self._hosts[name], limits.HEALTH_POLL_SECONDS
-        proxy = remote(HostMethods, self._peers.call, name, limits.STATUS_SECONDS)
+        proxy = make_actor_proxy(HostMethods, self._peers.call, name, limits.STATUS_TIMEOUT_SECONDS)
         while host.guests:
             if host.has_new_replica.is_set():
                 await asyncio.sleep(pause := NEW_REPLICA_POLL_SECONDS)
                 host.has_new_replica.clear()
             try:
-                report = await proxy.bookmarks(host.source, host.version)
+                report = await proxy.changed_bookmarks(host.last_report_source, host.last_report_version)
             except Error:
                 self._set_host_silent(name, silent=True)
             else:
-                self._apply(host, report)
+                self._apply_host_report(host, report)
                 self._set_host_silent(name, silent=False)
             pause = min(2 * pause, limits.HEALTH_POLL_SECONDS)
             with contextlib.suppress(TimeoutError):
@@ -150,32 +153,37 @@ class HealthMonitor:
             self.silent_hosts ^= {host}
             self._on_silent_hosts_changed()
 
-    def _apply(self, host: _WatchedHost, report: GuestBookmarks) -> None:
-        if (report.source, report.version) != (host.source, host.version + 1):  # it lists every guest
-            host.bookmarks.clear()
-            host.to_check = dict.fromkeys(host.guests)
-        host.source, host.version = report.source, report.version
+    def _apply_host_report(self, host: _WatchedHost, report: GuestBookmarks) -> None:
+        if (report.source_process, report.version) != (
+            host.last_report_source,
+            host.last_report_version + 1,
+        ):  # it lists every guest
+            host.bookmarks_by_actor.clear()
+            host.actors_to_check = dict.fromkeys(host.guests)
+        host.last_report_source, host.last_report_version = report.source_process, report.version
         for actor, bookmark in report.bookmarks.items():
             if bookmark:
-                host.bookmarks[actor] = bookmark
+                host.bookmarks_by_actor[actor] = bookmark
             else:
-                host.bookmarks.pop(actor, None)
-        due, host.to_check = host.to_check | dict.fromkeys(report.bookmarks), {}
+                host.bookmarks_by_actor.pop(actor, None)
+        due, host.actors_to_check = host.actors_to_check | dict.fromkeys(report.bookmarks), {}
         now = asyncio.get_running_loop().time()
         for actor in due:
             database = host.guests.get(actor)
             if database is None or not database.route.replicas:  # with one copy, clients have no choice
                 continue
-            bookmark = host.bookmarks.get(actor, "")
+            bookmark = host.bookmarks_by_actor.get(actor, "")
             if actor == database.route.primary.actor:
                 self._record_primary_bookmark(database, bookmark, now)
-                self._record_health(database, actor, Health(bool(bookmark), 0.0))
+                self._record_health(database, actor, ActorHealth(bool(bookmark), 0.0))
             elif not bookmark:
-                self._record_health(database, actor, Health(alive=False))
+                self._record_health(database, actor, ActorHealth(alive=False))
             else:
-                self._record_health(database, actor, Health(True, database.trail.lag_ms(bookmark, now)))
-                if database.trail.has_commit_after(bookmark):
-                    host.to_check[actor] = None
+                self._record_health(
+                    database, actor, ActorHealth(True, database.commit_history.lag_ms(bookmark, now))
+                )
+                if database.commit_history.has_commit_after(bookmark):
+                    host.actors_to_check[actor] = None
 
     def _record_primary_bookmark(self, database: _WatchedDatabase, bookmark: str, now: float) -> None:
         """Record the primary's bookmark, and schedule a lag check of the database's hosted replicas.
@@ -183,12 +191,12 @@ class HealthMonitor:
         The check is needed because a host does not report a stalled replica, whose bookmark does not change.
         """
         if bookmark:
-            database.trail.record(bookmark, now)
+            database.commit_history.record_commit(bookmark, now)
             for replica in database.route.replicas:
                 if replica.host:
-                    self._hosts[replica.host].to_check[replica.actor] = None
+                    self._hosts[replica.host].actors_to_check[replica.actor] = None
 
-    def _record_health(self, database: _WatchedDatabase, actor: str, health: Health) -> None:
+    def _record_health(self, database: _WatchedDatabase, actor: str, health: ActorHealth) -> None:
         route = database.route
         copy = next(one for one in replicas_and_primary(route) if one.actor == actor)
         if health != self.health_by_actor.get(actor, assumed_health(route, copy)):
@@ -197,48 +205,52 @@ class HealthMonitor:
 
     # Dedicated actors
 
-    async def _watch_dedicated(self) -> None:
+    async def _watch_dedicated_databases(self) -> None:
         while True:
-            await asyncio.gather(self._poll_all_dedicated(), asyncio.sleep(limits.HEALTH_POLL_SECONDS))
+            await asyncio.gather(
+                self._poll_all_dedicated_databases(), asyncio.sleep(limits.HEALTH_POLL_SECONDS)
+            )
 
-    async def _poll_all_dedicated(self) -> None:
+    async def _poll_all_dedicated_databases(self) -> None:
         slots = asyncio.Semaphore(limits.CONCURRENT_HEALTH_POLLS)
         async with asyncio.TaskGroup() as group:
             for name in [*self._dedicated_databases]:
                 await slots.acquire()
-                group.create_task(self._poll_dedicated(name)).add_done_callback(lambda _: slots.release())
+                group.create_task(self._poll_dedicated_database(name)).add_done_callback(
+                    lambda _: slots.release()
+                )
                 database = self._dedicated_databases.get(name)
                 copies = len(replicas_and_primary(database.route)) if database else 0
-                await asyncio.sleep(limits.HEALTH_PAUSE_SECONDS * copies)
+                await asyncio.sleep(limits.HEALTH_POLL_PAUSE_PER_ACTOR_SECONDS * copies)
 
-    async def _poll_dedicated(self, name: str) -> None:
+    async def _poll_dedicated_database(self, name: str) -> None:
         """Poll a database's dedicated actors. Poll the primary first, so that an up-to-date replica shows no lag."""
         if name not in self._dedicated_databases:
             return
         route, loop = self._dedicated_databases[name].route, asyncio.get_running_loop()
         if not route.primary.host:
-            bookmark = await self._bookmark(route.primary.actor)
-            if (database := self._current(route, route.primary)) is not None:
+            bookmark = await self._fetch_bookmark(route.primary.actor)
+            if (database := self._find_database_if_unmoved(route, route.primary)) is not None:
                 self._record_primary_bookmark(database, bookmark or "", loop.time())
-                self._record_health(database, route.primary.actor, Health(bookmark is not None, 0.0))
+                self._record_health(database, route.primary.actor, ActorHealth(bookmark is not None, 0.0))
         await asyncio.gather(*(self._poll_replica(route, one) for one in route.replicas if not one.host))
 
-    async def _poll_replica(self, route: RouteEntry, replica: Placement) -> None:
-        actor, bookmark = replica.actor, await self._bookmark(replica.actor)
-        if (database := self._current(route, replica)) is None:
+    async def _poll_replica(self, route: RouteEntry, replica: ActorPlacement) -> None:
+        actor, bookmark = replica.actor, await self._fetch_bookmark(replica.actor)
+        if (database := self._find_database_if_unmoved(route, replica)) is None:
             return
         silences = self._missed_polls.pop(actor, 0) + 1
         if bookmark is not None:
-            lag_ms = database.trail.lag_ms(bookmark, asyncio.get_running_loop().time())
-            self._record_health(database, actor, Health(True, lag_ms))
+            lag_ms = database.commit_history.lag_ms(bookmark, asyncio.get_running_loop().time())
+            self._record_health(database, actor, ActorHealth(True, lag_ms))
             return
-        self._record_health(database, actor, Health(alive=False))
-        if silences < limits.MISSED_HEALTH_POLLS:
+        self._record_health(database, actor, ActorHealth(alive=False))
+        if silences < limits.MAX_MISSED_HEALTH_POLLS:
             self._missed_polls[actor] = silences
         else:  # followers and clients report a silent primary, but only this watch notices a silent replica
-            await self._peers.report_lost(actor)
+            await self._peers.report_unresponsive_replica(actor)
 
-    def _current(self, route: RouteEntry, copy: Placement) -> _WatchedDatabase | None:
+    def _find_database_if_unmoved(self, route: RouteEntry, copy: ActorPlacement) -> _WatchedDatabase | None:
         """Return the route's database, or None if the primary or replica moved or was removed during the poll."""
         found = self._databases.get(route.name)
         is_same = (
@@ -248,10 +260,12 @@ class HealthMonitor:
         )
         return found if is_same else None
 
-    async def _bookmark(self, actor: str) -> str | None:
+    async def _fetch_bookmark(self, actor: str) -> str | None:
         try:
             return (
-                await remote(ServiceMethods, self._peers.call, actor, limits.STATUS_SECONDS).status()
+                await make_actor_proxy(
+                    CommonActorMethods, self._peers.call, actor, limits.STATUS_TIMEOUT_SECONDS
+                ).status()
             ).bookmark
         except Error:
             return None

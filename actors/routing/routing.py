@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from raylite.actors.ports.cluster import RoutingEnvironment
 from raylite.actors.routing.health import HealthMonitor
-from raylite.actors.routing.subscriptions import Subscriptions
+from raylite.actors.routing.subscriptions import ClientRouteSubscriptions
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies.catalogue import RouteEntry, RoutingTable
 from raylite.policies.routes import RouteChanges, replicas_and_primary
@@ -21,19 +21,19 @@ class Routing:
     """Holds the routes of all awake databases. The registry publishes them again after a restart of this actor."""
 
     def __init__(self, surroundings: RoutingEnvironment) -> None:
-        self._surroundings = surroundings
+        self._environment = surroundings
         self._routes: dict[str, RouteEntry] = {}
         self._table_version, self._pickled_policy = 0, b""
-        self._subscriptions = Subscriptions()
+        self._subscriptions = ClientRouteSubscriptions()
         self._health_monitor = HealthMonitor(
             surroundings.peers, self._subscriptions.notify, self._subscriptions.notify_all
         )
         loop = asyncio.get_running_loop()
-        self._policy_load_task, self._watch = (
+        self._policy_load_task, self._health_monitor_task = (
             loop.create_task(self._load_policy()),
             loop.create_task(self._health_monitor.run()),
         )
-        for task in (self._policy_load_task, self._watch):
+        for task in (self._policy_load_task, self._health_monitor_task):
             task.add_done_callback(self._crash_on_error)
 
     def __repr__(self) -> str:
@@ -41,19 +41,23 @@ class Routing:
 
     async def publish(self, table: RoutingTable) -> None:
         """Apply a routing table from the registry. Ignore an older table, and a delta based on another version."""
-        if table.version <= self._table_version or table.since not in (0, self._table_version):
+        if table.version <= self._table_version or table.base_version not in (0, self._table_version):
             return
         if not self._table_version:
             self._subscriptions.notify_all(routes=True)
         self._table_version = table.version
-        gone = table.gone if table.since else [name for name in self._routes if name not in table.routes]
+        gone = (
+            table.removed_databases
+            if table.base_version
+            else [name for name in self._routes if name not in table.routes]
+        )
         changed = [name for name, route in table.routes.items() if self._routes.get(name) != route]
         for name in changed:
             self._routes[name] = table.routes[name]
-            self._health_monitor.follow(table.routes[name])
+            self._health_monitor.watch_route(table.routes[name])
         removed = [name for name in gone if self._routes.pop(name, None) is not None]
         for name in removed:
-            self._health_monitor.forget(name)
+            self._health_monitor.forget_database(name)
         self._subscriptions.notify((*changed, *removed))
 
     async def published(self) -> int:
@@ -63,13 +67,13 @@ class Routing:
     async def set_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy and send it to every client. b"" selects the default."""
         await asyncio.shield(self._policy_load_task)
-        await self._surroundings.store_policy(policy)
+        await self._environment.store_routing_policy(policy)
         self._pickled_policy = policy
         self._subscriptions.notify_all(policy=True)
 
     async def replace_registry(self, node: str) -> None:
         """Move the registry off a draining node. The registry cannot do so itself, as its successor needs its name."""
-        await self._surroundings.replace_registry(node)
+        await self._environment.replace_registry(node)
 
     async def pid(self) -> int:
         """Return the id of the actor's process."""
@@ -77,13 +81,13 @@ class Routing:
 
     async def endpoint_of(self, actor: str) -> Endpoint:
         """Return where an actor listens, for a process that cannot look the actor up because Ray's head is down."""
-        return await self._surroundings.peers.request_endpoint(actor)
+        return await self._environment.peers.request_endpoint(actor)
 
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
     ) -> None:
         """Add and remove databases in a client's subscription. The next `watch` returns the added databases' routes."""
-        self._subscriptions.change(subscription, sequence, add, remove)
+        self._subscriptions.update_subscription(subscription, sequence, add, remove)
 
     async def watch(self, subscription: str = "", version: int = 0) -> RouteChanges:
         """Return the route changes since the response numbered `version`. Wait for at most `ROUTE_POLL_SECONDS`.
@@ -92,8 +96,8 @@ class Routing:
         """
         await asyncio.shield(self._policy_load_task)
         subscriber = self._subscriptions.record_poll(subscription)
-        await subscriber.wait(version)
-        names = subscriber.take(version)
+        await subscriber.wait_for_change(version)
+        names = subscriber.take_changed_databases(version)
         # Before the first table, a missing route says nothing about the database.
         routes = {name: self._routes.get(name) for name in names} if self._table_version else {}
         actors = (copy.actor for route in routes.values() if route for copy in replicas_and_primary(route))
@@ -102,20 +106,28 @@ class Routing:
             for actor in actors
             if actor in self._health_monitor.health_by_actor
         }
-        policy, subscriber.needs_policy = self._pickled_policy if subscriber.needs_policy else None, False
+        policy, subscriber.needs_routing_policy = (
+            self._pickled_policy if subscriber.needs_routing_policy else None,
+            False,
+        )
         return RouteChanges(
-            subscriber.id, subscriber.version, policy, routes, health, self._health_monitor.silent_hosts
+            subscriber.id,
+            subscriber.last_response_version,
+            policy,
+            routes,
+            health,
+            self._health_monitor.silent_hosts,
         )
 
     async def stop(self) -> None:
         """Stop the background tasks."""
-        self._watch.cancel()
+        self._health_monitor_task.cancel()
         self._policy_load_task.cancel()
-        await asyncio.gather(self._watch, self._policy_load_task, return_exceptions=True)
+        await asyncio.gather(self._health_monitor_task, self._policy_load_task, return_exceptions=True)
 
     async def _load_policy(self) -> None:
-        self._pickled_policy = await self._surroundings.load_policy()
+        self._pickled_policy = await self._environment.load_routing_policy()
 
     def _crash_on_error(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._surroundings.crash(error)
+            self._environment.crash(error)

@@ -10,90 +10,97 @@ from typing import Final
 
 from raylite.actors.platform.machine import token_hex
 from raylite.policies import limits
-from raylite.policies.routes import CLIENT_ROUTES
+from raylite.policies.routes import MAX_ROUTES_PER_CLIENT
 
 MAX_SUBSCRIPTIONS: Final = 10_000
 """The number of clients that the routing actor tracks at most. A client that was dropped subscribes again."""
-EXPIRY_SECONDS: Final = 3 * limits.ROUTE_POLL_SECONDS
+SUBSCRIPTION_EXPIRY_SECONDS: Final = 3 * limits.ROUTE_POLL_SECONDS
 """Time without a poll after which a client's route subscription is dropped."""
 
 
-class Subscription:
+class ClientRouteSubscription:
     """The databases whose route changes one client receives. Dictionaries serve as ordered sets.
 
     Attributes:
-        names: The databases that the client uses.
-        pending: Those of them that changed after the last response.
-        version: The number of the last response.
-        sequence: The number of the last change to `names`.
-        needs_policy: Whether the next response must carry the routing policy.
+        database_names: The databases that the client uses.
+        changed_databases: Those of them that changed after the last response.
+        last_response_version: The number of the last response.
+        last_request_sequence: The number of the last change to `names`.
+        needs_routing_policy: Whether the next response must carry the routing policy.
         wakeup: Set while there is something to send.
     """
 
     def __init__(self) -> None:
         self.id = token_hex(8)
-        self.names: dict[str, None] = {}
-        self.pending: dict[str, None] = {}
-        self.version = self.sequence = 0
+        self.database_names: dict[str, None] = {}
+        self.changed_databases: dict[str, None] = {}
+        self.last_response_version = self.last_request_sequence = 0
         self.last_polled_at = 0.0
-        self.needs_policy = True
+        self.needs_routing_policy = True
         self.wakeup = asyncio.Event()
         self.wakeup.set()
-        self._sent: dict[str, None] = {}
+        self._databases_in_last_response: dict[str, None] = {}
 
-    async def wait(self, acknowledged: int) -> None:
+    async def wait_for_change(self, acknowledged: int) -> None:
         """Wait for a route change, for at most `ROUTE_POLL_SECONDS`. Return at once if the last response was lost."""
-        if acknowledged != self.version:
+        if acknowledged != self.last_response_version:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.ROUTE_POLL_SECONDS):
                 await self.wakeup.wait()
 
-    def take(self, acknowledged: int) -> list[str]:
+    def take_changed_databases(self, acknowledged: int) -> list[str]:
         """Advance the response version, and return the names of the databases whose routes the response must carry.
 
         These are the changed databases and, if the client missed the last response, the databases in that response.
         """
-        if acknowledged != self.version:  # the client did not receive the last response
-            self.pending |= {name: None for name in self._sent if name in self.names}
-            self.needs_policy = True
-        self._sent, self.pending = self.pending, {}
-        self.version += 1
+        if acknowledged != self.last_response_version:  # the client did not receive the last response
+            self.changed_databases |= {
+                name: None for name in self._databases_in_last_response if name in self.database_names
+            }
+            self.needs_routing_policy = True
+        self._databases_in_last_response, self.changed_databases = self.changed_databases, {}
+        self.last_response_version += 1
         self.wakeup.clear()
-        return [*self._sent]
+        return [*self._databases_in_last_response]
 
 
-class Subscriptions:
+class ClientRouteSubscriptions:
     """All clients' route subscriptions. They are indexed by database, so a change costs nothing for other clients."""
 
     def __init__(self) -> None:
-        self._by_id: OrderedDict[str, Subscription] = OrderedDict()
-        self._by_database: dict[str, dict[str, Subscription]] = {}
+        self._by_id: OrderedDict[str, ClientRouteSubscription] = OrderedDict()
+        self._by_database: dict[str, dict[str, ClientRouteSubscription]] = {}
 
-    def record_poll(self, subscription_id: str) -> Subscription:
+    def record_poll(self, subscription_id: str) -> ClientRouteSubscription:
         """Record a client's poll and return its subscription, which is new if the id is unknown.
 
         Drop expired subscriptions.
         """
         now = asyncio.get_running_loop().time()
-        subscriber = self._by_id.pop(subscription_id, None) or Subscription()
+        subscriber = self._by_id.pop(subscription_id, None) or ClientRouteSubscription()
         subscriber.last_polled_at, self._by_id[subscriber.id] = now, subscriber
         while True:
             oldest = next(iter(self._by_id.values()))
-            if len(self._by_id) <= MAX_SUBSCRIPTIONS and now - oldest.last_polled_at < EXPIRY_SECONDS:
+            if (
+                len(self._by_id) <= MAX_SUBSCRIPTIONS
+                and now - oldest.last_polled_at < SUBSCRIPTION_EXPIRY_SECONDS
+            ):
                 return subscriber
-            self._remove_databases(self._by_id.pop(oldest.id), [*oldest.names])
+            self._remove_databases(self._by_id.pop(oldest.id), [*oldest.database_names])
 
-    def change(self, subscription_id: str, sequence: int, add: Iterable[str], remove: Iterable[str]) -> None:
+    def update_subscription(
+        self, subscription_id: str, sequence: int, add: Iterable[str], remove: Iterable[str]
+    ) -> None:
         """Add and remove databases in a subscription. Ignore an unknown subscription and an out-of-order request."""
         subscriber = self._by_id.get(subscription_id)
-        if subscriber is None or sequence <= subscriber.sequence:
+        if subscriber is None or sequence <= subscriber.last_request_sequence:
             return
-        subscriber.sequence = sequence
+        subscriber.last_request_sequence = sequence
         self._remove_databases(subscriber, remove)
         for name in add:
-            if name in subscriber.names or len(subscriber.names) < CLIENT_ROUTES:
-                subscriber.names[name] = subscriber.pending[name] = None
+            if name in subscriber.database_names or len(subscriber.database_names) < MAX_ROUTES_PER_CLIENT:
+                subscriber.database_names[name] = subscriber.changed_databases[name] = None
                 self._by_database.setdefault(name, {})[subscriber.id] = subscriber
                 subscriber.wakeup.set()
 
@@ -101,21 +108,21 @@ class Subscriptions:
         """Wake the clients that use these databases."""
         for name in names:
             for one in self._by_database.get(name, {}).values():
-                one.pending[name] = None
+                one.changed_databases[name] = None
                 one.wakeup.set()
 
     def notify_all(self, *, policy: bool = False, routes: bool = False) -> None:
         """Wake every client's long poll. With `policy` resend the routing policy, and with `routes` all routes."""
         for one in self._by_id.values():
-            one.needs_policy |= policy
+            one.needs_routing_policy |= policy
             if routes:
-                one.pending |= one.names
+                one.changed_databases |= one.database_names
             one.wakeup.set()
 
-    def _remove_databases(self, subscription: Subscription, names: Iterable[str]) -> None:
+    def _remove_databases(self, subscription: ClientRouteSubscription, names: Iterable[str]) -> None:
         for name in names:
-            if name in subscription.names:
-                del subscription.names[name], self._by_database[name][subscription.id]
-                subscription.pending.pop(name, None)
+            if name in subscription.database_names:
+                del subscription.database_names[name], self._by_database[name][subscription.id]
+                subscription.changed_databases.pop(name, None)
                 if not self._by_database[name]:
                     del self._by_database[name]

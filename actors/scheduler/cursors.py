@@ -16,30 +16,30 @@ from typing import Final, Protocol
 import msgspec
 
 from raylite.actors.platform import threads
-from raylite.actors.platform.machine import boottime, describe_cause, token_hex
+from raylite.actors.platform.machine import boottime, describe_exception, token_hex
 from raylite.actors.scheduler.job import wait_until
 from raylite.actors.sqlite.apsw_types import Row
-from raylite.actors.sqlite.batching import BatchSink
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.batching import ResultBatchSink
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.files import is_disk_full
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor
 from raylite.policies.errors import Corrupt, CursorLost, Error, LimitExceeded, StorageFull
-from raylite.policies.query import Mode, Query, Rows, StatementMeta, to_failure
+from raylite.policies.query import Mode, Query, Rows, StatementMeta, error_to_failure
 
-_ID_BYTES: Final = 16
+_CURSOR_ID_BYTES: Final = 16
 _CURSOR_LOST_REASON: Final = "the cursor expired, or the database restarted or moved"
 
 
 class CursorStatistics(Protocol):
     """Counts the work that a cursor's statement does after its first response."""
 
-    def count_later_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
+    def count_cursor_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
         """Record the rows and the time that a cursor's statement took after its first response."""
 
 
-class Cursors:
+class CursorManager:
     """Tracks the server-side cursors of one primary or replica. Call methods on the event loop, unless noted.
 
     Args:
@@ -58,10 +58,10 @@ class Cursors:
         statistics: CursorStatistics,
         on_corrupt: Callable[[Corrupt], None],
     ) -> None:
-        self.database, self.folder, self.config = database, folder, config
+        self.database_name, self.spool_folder, self.config = database, folder, config
         self.statistics, self.on_corrupt = statistics, on_corrupt
         self.loop = asyncio.get_running_loop()
-        self._by_id: dict[str, Cursor] = {}  # threads add to it, so read it through a copy
+        self._cursors_by_id: dict[str, Cursor] = {}  # threads add to it, so read it through a copy
         self._is_stopped = False
 
     def prepare(self, query: Query) -> Cursor | None:
@@ -73,37 +73,41 @@ class Cursors:
             return Cursor(self, query)
         return None
 
-    def any_open(self) -> bool:
+    def has_open_cursors(self) -> bool:
         """Return whether any cursor is open, so that a client may still fetch rows."""
-        return any(not one.is_closed for one in [*self._by_id.values()])
+        return any(not one.is_closed for one in [*self._cursors_by_id.values()])
 
     @property
-    def running(self) -> list[tuple[Query, float]]:
+    def running_queries(self) -> list[tuple[Query, float]]:
         """The queries that still run after their first response, each with the time of that response."""
-        return [(one.query, one.opened_at) for one in [*self._by_id.values()] if one.runs_after_response]
+        return [
+            (one.query, one.opened_at)
+            for one in [*self._cursors_by_id.values()]
+            if one.is_running_after_response
+        ]
 
-    def handle(self, request: CursorRequest) -> Coroutine[object, object, CursorBatch | None] | None:
+    def handle_request(self, request: CursorRequest) -> Coroutine[object, object, CursorBatch | None] | None:
         """Handle a client's request to fetch from, renew or close a cursor. Raises `CursorLost` if it is not open."""
-        cursor = self._by_id.get(request.cursor)
+        cursor = self._cursors_by_id.get(request.cursor_id)
         if isinstance(request, CloseCursor):
             if cursor is not None:
                 cursor.close()
             return None
         if cursor is None or cursor.is_closed:
-            raise CursorLost(self.database, _CURSOR_LOST_REASON)
-        cursor.renew()
-        return cursor.fetch(request.batch) if isinstance(request, FetchCursor) else None
+            raise CursorLost(self.database_name, _CURSOR_LOST_REASON)
+        cursor.restart_expiry_timer()
+        return cursor.fetch(request.batch_number) if isinstance(request, FetchCursor) else None
 
     def stop(self) -> None:
         """Close all cursors, and open no more."""
         self._is_stopped = True
-        for cursor in [*self._by_id.values()]:
+        for cursor in [*self._cursors_by_id.values()]:
             cursor.close()
 
     async def close(self) -> None:
         """Close all cursors, and wait until their statements have ended and their files are deleted. Safe to repeat."""
         self.stop()
-        await wait_until(lambda: not self._by_id)
+        await wait_until(lambda: not self._cursors_by_id)
 
     def add(self, cursor: Cursor) -> None:
         """Register a cursor as open. Raises if too many are open, or after `stop`.
@@ -111,64 +115,67 @@ class Cursors:
         The statement's thread calls this, and `remove` must follow.
         """
         # This comes before the checks, so that neither `stop` nor another thread misses the cursor.
-        self._by_id[cursor.id] = cursor
+        self._cursors_by_id[cursor.id] = cursor
         if self._is_stopped:
-            raise CursorLost(self.database, _CURSOR_LOST_REASON)
-        count = sum(not one.is_closed for one in [*self._by_id.values()])
+            raise CursorLost(self.database_name, _CURSOR_LOST_REASON)
+        count = sum(not one.is_closed for one in [*self._cursors_by_id.values()])
         if count > limits.CURSORS:
-            what = f"the number of open cursors of database {self.database!r}"
+            what = f"the number of open cursors of database {self.database_name!r}"
             raise LimitExceeded(
                 what, count, limits.CURSORS, "cursors", "Close the cursors that are not needed."
             )
 
     def remove(self, cursor: Cursor) -> None:
         """Forget a cursor whose files are deleted."""
-        del self._by_id[cursor.id]
+        del self._cursors_by_id[cursor.id]
 
-    def check_space(self, size_bytes: int) -> None:
+    def check_spool_space(self, size_bytes: int) -> None:
         """Raise if storing another batch would exceed the disk space for cursors. The statement's thread calls this.
 
         A database takes at most half of the free space, which leaves space for its neighbours and for the followers.
         """
-        unread = size_bytes + sum(one.unread_bytes for one in [*self._by_id.values()])
+        unread = size_bytes + sum(one.unread_bytes for one in [*self._cursors_by_id.values()])
         if unread > limits.CURSOR_BYTES:
-            what = f"the unread rows in the cursors of database {self.database!r}"
+            what = f"the unread rows in the cursors of database {self.database_name!r}"
             advice = "Close the cursors that are not needed, or select fewer rows in each query."
             raise LimitExceeded(what, unread, limits.CURSOR_BYTES, "bytes", advice)
-        self.folder.mkdir(exist_ok=True)
-        free = shutil.disk_usage(self.folder).free
+        self.spool_folder.mkdir(exist_ok=True)
+        free = shutil.disk_usage(self.spool_folder).free
         if free < unread + limits.CURSOR_FREE_BYTES:
             reason = f"cursors hold {unread:,} bytes of unread rows, and only {free:,} bytes are free"
-            raise StorageFull(str(self.folder), reason)
+            raise StorageFull(str(self.spool_folder), reason)
 
 
 class Cursor:
     """A server-side cursor: the result of one query, spooled to files in batches for the client to fetch.
 
-    The statement's thread calls `fill` and the methods of `BatchSink`. The event loop calls the others.
+    The statement's thread calls `run_and_spool` and the methods of `ResultBatchSink`. The event loop calls the others.
 
     Attributes:
         id: Identifies the cursor, or "" before it opens.
-        respond: If set, it is called on the statement's thread with the first batch, while the statement continues.
+        send_first_batch: If set, it is called on the statement's thread with the first batch, while the statement
+            continues.
         on_fetch: If set, it is called for each fetch.
         opened_at: When the cursor opened.
     """
 
     id = ""
-    respond: Callable[[Execution], None] | None = None
+    send_first_batch: Callable[[ExecutionResult], None] | None = None
     on_fetch: Callable[[], None] | None = None
     opened_at = 0.0
     is_closed = False
-    _has_ended = False
+    _has_statement_ended = False
     _error: Error | None = None
     _first_response_meta: StatementMeta | None = None
     _expiry_timer: asyncio.TimerHandle | None = None
     _removal_task: asyncio.Task[None] | None = None
-    _rows = _stored = _stored_bytes = _last_batch_bytes = 0  # only the statement's thread changes these
-    _released_batches = _released_bytes = _active_fetches = 0
+    _spooled_row_count = _stored = _stored_bytes = _last_batch_bytes = (
+        0  # only the statement's thread changes these
+    )
+    _released_batch_count = _released_bytes = _active_fetches = 0
 
-    def __init__(self, cursors: Cursors, query: Query) -> None:
-        self._cursors, self.query = cursors, query
+    def __init__(self, cursors: CursorManager, query: Query) -> None:
+        self._manager, self.query = cursors, query
 
     @property
     def has_started(self) -> bool:
@@ -186,30 +193,30 @@ class Cursor:
         return self._first_response_meta is not None
 
     @property
-    def runs_after_response(self) -> bool:
+    def is_running_after_response(self) -> bool:
         """Whether the statement is still running after its first batch was sent to the client."""
-        return self.has_responded and not self._has_ended
+        return self.has_responded and not self._has_statement_ended
 
     # The statement's thread
 
-    def fill(self, execute: Callable[[BatchSink], Execution]) -> Execution:
+    def run_and_spool(self, execute: Callable[[ResultBatchSink], ExecutionResult]) -> ExecutionResult:
         """Run the statement and spool later batches. Return the first batch, with the cursor's id if more follow."""
         execution = None
         try:
             execution = execute(self)
         finally:
             if self.id:
-                self._post(self._ended, execution)
+                self._call_on_event_loop(self._on_statement_ended, execution)
         if not self.id or execution.error is not None:
             return execution
-        return msgspec.structs.replace(execution, cursor=self.id)
+        return msgspec.structs.replace(execution, cursor_id=self.id)
 
-    def check_space(self, size_bytes: int) -> None:
+    def check_free_space(self, size_bytes: int) -> None:
         """Raise if there is not enough disk space for a batch of this size."""
         try:
-            self._cursors.check_space(size_bytes)
+            self._manager.check_spool_space(size_bytes)
         except OSError as error:
-            raise self._disk_error(error, self._cursors.folder) from error
+            raise self._translate_disk_error(error, self._manager.spool_folder) from error
 
     def start(self, first: Rows) -> float | None:
         """Open the cursor. If the first batch is sent at once, return the statement's new timeout.
@@ -218,78 +225,78 @@ class Cursor:
         """
         self._batch_sizes: list[int] = []
         self._changed = asyncio.Event()
-        self.id, self.opened_at = token_hex(_ID_BYTES), boottime()
-        self._cursors.add(self)
-        if self.respond is None:
+        self.id, self.opened_at = token_hex(_CURSOR_ID_BYTES), boottime()
+        self._manager.add(self)
+        if self.send_first_batch is None:
             return None
-        self.respond(Execution([first], False, cursor=self.id))
+        self.send_first_batch(ExecutionResult([first], False, cursor_id=self.id))
         self._first_response_meta = first.meta
-        self._post(self.renew)
-        return self._cursors.config.max_query_seconds
+        self._call_on_event_loop(self.restart_expiry_timer)
+        return self._manager.config.max_query_seconds
 
     def add(self, rows: list[Row], *, is_last: bool) -> None:
         """Write the next batch of rows to its file."""
-        self.check()
-        data, path = msgspec.msgpack.encode(rows), self._path(self._stored)
-        self.check_space(len(data))
+        self.raise_if_closed()
+        data, path = msgspec.msgpack.encode(rows), self._batch_path(self._stored)
+        self.check_free_space(len(data))
         self._stored += 1
         try:
             path.write_bytes(data)
         except OSError as error:
-            raise self._disk_error(error, path) from error
-        self._rows += len(rows)
+            raise self._translate_disk_error(error, path) from error
+        self._spooled_row_count += len(rows)
         self._stored_bytes += len(data)
         if is_last:  # it is published only when the statement has ended without an error
             self._last_batch_bytes = len(data)
         else:
-            self._post(self._publish, len(data))
+            self._call_on_event_loop(self._publish_batch, len(data))
 
-    def check(self) -> None:
+    def raise_if_closed(self) -> None:
         """Raise `CursorLost` if the cursor is closed."""
         if self.is_closed:
-            raise CursorLost(self._cursors.database, _CURSOR_LOST_REASON)
+            raise CursorLost(self._manager.database_name, _CURSOR_LOST_REASON)
 
-    def _post(self, callback: Callable[..., None], *arguments: object) -> None:
+    def _call_on_event_loop(self, callback: Callable[..., None], *arguments: object) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            self._cursors.loop.call_soon_threadsafe(callback, *arguments)
+            self._manager.loop.call_soon_threadsafe(callback, *arguments)
 
     # The event loop
 
-    def renew(self) -> None:
+    def restart_expiry_timer(self) -> None:
         """Restart the cursor's expiry timer."""
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
         if not self.is_closed:
-            self._expiry_timer = self._cursors.loop.call_later(limits.CURSOR_LEASE_SECONDS, self.close)
+            self._expiry_timer = self._manager.loop.call_later(limits.CURSOR_LEASE_SECONDS, self.close)
 
     async def fetch(self, batch: int) -> CursorBatch | None:
         """Return the batch with this number and delete the earlier ones. Return None if it is not ready in time."""
         if self.on_fetch is not None:
             self.on_fetch()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.TRANSFER_HOLD_SECONDS):
-                while batch >= len(self._batch_sizes) and not (self._has_ended or self.is_closed):
+            async with asyncio.timeout(limits.TRANSFER_LONG_POLL_SECONDS):
+                while batch >= len(self._batch_sizes) and not (self._has_statement_ended or self.is_closed):
                     self._changed.clear()
                     await self._changed.wait()
-        self.check()
+        self.raise_if_closed()
         if self._error is not None:
-            return CursorBatch(b"", False, to_failure(self._error))
-        if batch >= len(self._batch_sizes) and not self._has_ended:
+            return CursorBatch(b"", False, error_to_failure(self._error))
+        if batch >= len(self._batch_sizes) and not self._has_statement_ended:
             return None
-        if not self._released_batches <= batch < len(self._batch_sizes):
-            raise CursorLost(self._cursors.database, "the client fetched a batch out of order")
-        released = range(self._released_batches, batch)
-        self._released_batches, self._released_bytes = (
+        if not self._released_batch_count <= batch < len(self._batch_sizes):
+            raise CursorLost(self._manager.database_name, "the client fetched a batch out of order")
+        released = range(self._released_batch_count, batch)
+        self._released_batch_count, self._released_bytes = (
             batch,
             self._released_bytes + sum(self._batch_sizes[released.start : batch]),
         )
-        is_last = self._has_ended and batch == len(self._batch_sizes) - 1
+        is_last = self._has_statement_ended and batch == len(self._batch_sizes) - 1
         self._active_fetches += 1
         try:
-            return CursorBatch(await threads.run(self._read, batch, released), is_last)
+            return CursorBatch(await threads.run_in_thread(self._read_batch_file, batch, released), is_last)
         except OSError as error:
-            failed = self._error or self._disk_error(error, self._path(batch))
-            return CursorBatch(b"", False, to_failure(failed))
+            failed = self._error or self._translate_disk_error(error, self._batch_path(batch))
+            return CursorBatch(b"", False, error_to_failure(failed))
         finally:
             self._active_fetches -= 1
 
@@ -298,42 +305,44 @@ class Cursor:
         if self.is_closed:
             return
         self.is_closed = True
-        self.renew()
+        self.restart_expiry_timer()
         self._changed.set()
-        if self._has_ended:
-            self._removal_task = self._cursors.loop.create_task(
+        if self._has_statement_ended:
+            self._removal_task = self._manager.loop.create_task(
                 self._remove_batches(self._removal_task, forget=True)
             )
 
-    def _publish(self, size_bytes: int) -> None:
+    def _publish_batch(self, size_bytes: int) -> None:
         self._batch_sizes.append(size_bytes)
         self._changed.set()
 
-    def _ended(self, execution: Execution | None) -> None:
-        cursors = self._cursors
+    def _on_statement_ended(self, execution: ExecutionResult | None) -> None:
+        cursors = self._manager
         if execution is not None and execution.results and execution.error is None:
-            self._publish(self._last_batch_bytes)
-            self._count(execution.results[0])
+            self._publish_batch(self._last_batch_bytes)
+            self._record_statistics(execution.results[0])
         else:
-            self._error = (execution and execution.error) or CursorLost(cursors.database, _CURSOR_LOST_REASON)
+            self._error = (execution and execution.error) or CursorLost(
+                cursors.database_name, _CURSOR_LOST_REASON
+            )
             self.is_closed = (
                 self.is_closed or self._first_response_meta is None
             )  # no client knows the cursor's id
-        self._has_ended = True
+        self._has_statement_ended = True
         self._changed.set()
         if self._first_response_meta is None:
-            self.renew()
+            self.restart_expiry_timer()
         if self.is_closed or self._error is not None:
             self._removal_task = cursors.loop.create_task(self._remove_batches(None, forget=self.is_closed))
         if isinstance(self._error, Corrupt) and self._first_response_meta is not None:
             cursors.on_corrupt(self._error)
 
-    def _count(self, first: Rows) -> None:
+    def _record_statistics(self, first: Rows) -> None:
         final, reported = first.meta, self._first_response_meta or first.meta
-        rows_read = max(final.rows_read, len(first.rows) + self._rows) if final.rows_read else 0
-        self._cursors.statistics.count_later_batches(
+        rows_read = max(final.rows_read, len(first.rows) + self._spooled_row_count) if final.rows_read else 0
+        self._manager.statistics.count_cursor_batches(
             self.query.statements[0].sql,
-            self._rows,
+            self._spooled_row_count,
             rows_read - (reported.rows_read or 0),
             final.duration_ms - reported.duration_ms,
         )
@@ -343,27 +352,29 @@ class Cursor:
         if earlier is not None:
             await earlier
         await wait_until(lambda: not self._active_fetches)
-        batches, self._released_batches = range(self._released_batches, self._stored), self._stored
-        await threads.run(self._delete_batch_files, batches)
+        batches, self._released_batch_count = range(self._released_batch_count, self._stored), self._stored
+        await threads.run_in_thread(self._delete_batch_files, batches)
         self._released_bytes = self._stored_bytes
         if forget:
-            self._cursors.remove(self)
+            self._manager.remove(self)
 
     # Files
 
-    def _path(self, batch: int) -> Path:
-        return self._cursors.folder / f"cursor-{self.id}-{batch}"
+    def _batch_path(self, batch: int) -> Path:
+        return self._manager.spool_folder / f"cursor-{self.id}-{batch}"
 
-    def _read(self, batch: int, released: Iterable[int]) -> bytes:
+    def _read_batch_file(self, batch: int, released: Iterable[int]) -> bytes:
         self._delete_batch_files(released)
-        return self._path(batch).read_bytes()
+        return self._batch_path(batch).read_bytes()
 
     def _delete_batch_files(self, batches: Iterable[int]) -> None:
         for batch in batches:
             with contextlib.suppress(OSError):  # the actor's next run deletes what a failing disk keeps
-                self._path(batch).unlink()
+                self._batch_path(batch).unlink()
 
-    def _disk_error(self, error: OSError, path: Path) -> Error:
+    def _translate_disk_error(self, error: OSError, path: Path) -> Error:
         if is_disk_full(error):
-            return StorageFull(str(path), describe_cause(error, str(path)))
-        return CursorLost(self._cursors.database, f"temporary storage failed: {describe_cause(error)}")
+            return StorageFull(str(path), describe_exception(error, str(path)))
+        return CursorLost(
+            self._manager.database_name, f"temporary storage failed: {describe_exception(error)}"
+        )

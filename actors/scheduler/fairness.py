@@ -9,16 +9,19 @@ from typing import Final
 from raylite.actors.scheduler.request import SEE_QUERIES_ADVICE
 from raylite.policies.errors import Overloaded
 
-HOST_QUERIES: Final = 16_384
+MAX_HOST_QUERIES_IN_FLIGHT: Final = 16_384
 """The most queries in flight in one host. Half of the limit is reserved for databases with few queries in flight."""
 RESERVED_QUERIES_PER_GUEST: Final = 8
-"""Queries that a hosted database may have in flight even when its host has used half of `HOST_QUERIES`.
+"""Queries that a hosted database may have in flight even when its host has used half of `MAX_HOST_QUERIES_IN_FLIGHT`.
 
 The reserved half is enough for 1,000 databases.
 """
 
-SlotHolderCallback = Callable[[], None]
-"""A callback that tells a waiting database to try `FairSemaphore.take` again. It also identifies the database."""
+SlotAvailableCallback = Callable[[], None]
+"""A callback that tells a waiting database to try `FairSemaphore.try_acquire` again.
+
+It also identifies the database.
+"""
 
 
 class AdmissionControl:
@@ -30,11 +33,15 @@ class AdmissionControl:
     """
 
     def __init__(self, limit: int) -> None:
-        self._limit, self.queries_in_flight = limit, 0
+        self._max_queries_in_flight, self.queries_in_flight = limit, 0
 
-    def check(self, database: str, own: int) -> None:
+    def check_capacity(self, database: str, own: int) -> None:
         """Raise `Overloaded` unless a database with `own` queries in flight may start another."""
-        limit = self._limit if own < RESERVED_QUERIES_PER_GUEST else self._limit // 2
+        limit = (
+            self._max_queries_in_flight
+            if own < RESERVED_QUERIES_PER_GUEST
+            else self._max_queries_in_flight // 2
+        )
         if self.queries_in_flight >= limit:
             what = (
                 f"the host of database {database!r} has reached its limit of {limit:,} queries in flight, "
@@ -52,53 +59,59 @@ class FairSemaphore:
     """
 
     def __init__(self, limit: int, further_limit: int) -> None:
-        self._limit, self._extra_slot_limit = limit, further_limit
-        self._held: dict[SlotHolderCallback, int] = {}
+        self._limit, self._limit_for_existing_holders = limit, further_limit
+        self._slot_counts_by_holder: dict[SlotAvailableCallback, int] = {}
         self._used_slots = 0
-        self._waiting: dict[SlotHolderCallback, None] = {}
-        self._holders_with_offer: set[SlotHolderCallback] = set()
+        self._waiting_holders: dict[SlotAvailableCallback, None] = {}
+        self._holders_with_reserved_slot: set[SlotAvailableCallback] = set()
 
-    def take(self, holder: SlotHolderCallback) -> bool:
+    def try_acquire(self, holder: SlotAvailableCallback) -> bool:
         """Take a slot and return True, or return False and call `holder` later, when a slot is reserved for it."""
-        if holder in self._holders_with_offer:
-            self._holders_with_offer.remove(holder)
+        if holder in self._holders_with_reserved_slot:
+            self._holders_with_reserved_slot.remove(holder)
         elif self._has_free_slot(holder):
-            self._add(holder)
+            self._grant_slot(holder)
         else:
-            self._waiting[holder] = None
+            self._waiting_holders[holder] = None
             return False
         return True
 
-    def release(self, holder: SlotHolderCallback) -> None:
+    def release(self, holder: SlotAvailableCallback) -> None:
         """Release one of the holder's slots, and offer free slots to waiting databases."""
         self._used_slots -= 1
-        if remaining := self._held.pop(holder) - 1:
-            self._held[holder] = remaining
-        while self._waiting:
-            first = next((one for one in self._waiting if one not in self._held), None)
-            first = first or next((one for one in self._waiting if one not in self._holders_with_offer), None)
+        if remaining := self._slot_counts_by_holder.pop(holder) - 1:
+            self._slot_counts_by_holder[holder] = remaining
+        while self._waiting_holders:
+            first = next(
+                (one for one in self._waiting_holders if one not in self._slot_counts_by_holder), None
+            )
+            first = first or next(
+                (one for one in self._waiting_holders if one not in self._holders_with_reserved_slot), None
+            )
             if first is None or not self._has_free_slot(first):
                 break
-            self._add(first)
-            self._holders_with_offer.add(first)
+            self._grant_slot(first)
+            self._holders_with_reserved_slot.add(first)
             asyncio.get_running_loop().call_soon(self._offer_slot, first)
 
-    def cancel_wait(self, holder: SlotHolderCallback) -> None:
+    def cancel_wait(self, holder: SlotAvailableCallback) -> None:
         """Stop waiting for a slot."""
-        self._waiting.pop(holder, None)
+        self._waiting_holders.pop(holder, None)
 
-    def _has_free_slot(self, holder: SlotHolderCallback) -> bool:
-        return self._used_slots < (self._extra_slot_limit if holder in self._held else self._limit)
+    def _has_free_slot(self, holder: SlotAvailableCallback) -> bool:
+        return self._used_slots < (
+            self._limit_for_existing_holders if holder in self._slot_counts_by_holder else self._limit
+        )
 
-    def _add(self, holder: SlotHolderCallback) -> None:
-        self._waiting.pop(holder, None)
-        self._held[holder] = self._held.get(holder, 0) + 1
+    def _grant_slot(self, holder: SlotAvailableCallback) -> None:
+        self._waiting_holders.pop(holder, None)
+        self._slot_counts_by_holder[holder] = self._slot_counts_by_holder.get(holder, 0) + 1
         self._used_slots += 1
 
-    def _offer_slot(self, holder: SlotHolderCallback) -> None:
+    def _offer_slot(self, holder: SlotAvailableCallback) -> None:
         try:
             holder()
         finally:
-            if holder in self._holders_with_offer:  # its request has timed out
-                self._holders_with_offer.remove(holder)
+            if holder in self._holders_with_reserved_slot:  # its request has timed out
+                self._holders_with_reserved_slot.remove(holder)
                 self.release(holder)

@@ -16,20 +16,20 @@ from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.child import ChildProcess, MessageChannel
 from raylite.actors.scheduler.isolated_protocol import (
     FROM_CHILD_CODEC,
-    ChildSetup,
+    ChildProcessSettings,
     DatabaseFile,
     IsolatedRequest,
 )
 from raylite.actors.sqlite.deadline import timeout_error
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies.config import Config
 from raylite.policies.errors import Cancelled, Error, Interrupted, Unreachable
 from raylite.policies.query import Query
-from raylite.policies.sql.validation import check
+from raylite.policies.sql.validation import validate_query
 
 IDLE_SECONDS: Final = 60.0
 """Time without a query after which the child process exits, to free its memory."""
-_GRACE_SECONDS: Final = 0.2
+_KILL_GRACE_SECONDS: Final = 0.2
 """Time after a query's deadline in which the child process may report the timeout, before it is killed.
 
 Clients wait 0.5 s past the deadline.
@@ -62,11 +62,11 @@ class IsolatedReader:
 
     def execute(
         self, query: Query, seconds: float, counters: tuple[int, int, int], file: DatabaseFile
-    ) -> Execution:
+    ) -> ExecutionResult:
         """Run a query in the child process, and block until it ends. `seconds` includes the time to start the child.
 
         Errors are returned in the result, as by `Engine.execute`. The error is `Unreachable` if the child cannot start
-        or dies, and `Interrupted` after `close`. For `counters`, see `Engine.set_counters`.
+        or dies, and `Interrupted` after `close`. For `counters`, see `Engine.set_change_counters`.
 
         Another connection must keep `file` open in WAL mode.
         """
@@ -77,10 +77,10 @@ class IsolatedReader:
             if self._keeps_file_open:
                 self._open_file = file
             try:
-                check(query)  # some invalid values cannot be encoded
+                validate_query(query)  # some invalid values cannot be encoded
                 return self._execute(request, seconds)
             except Error as error:
-                return Execution([], False, error.with_traceback(None))
+                return ExecutionResult([], False, error.with_traceback(None))
 
     def interrupt(self) -> None:
         """End the running query, if there is one, with `Interrupted`. Any thread may call this."""
@@ -90,27 +90,27 @@ class IsolatedReader:
         """Kill the child process if it may have this file open. The reader must not be running a query."""
         if self._open_file == file:
             with self._lock:
-                self._kill()
+                self._kill_child()
 
     def close(self) -> None:
         """Interrupt the running query, then kill and reap the child. Any thread may call this, more than once."""
         self._is_closed = True
         with self._lock:
-            self._kill()
+            self._kill_child()
 
-    def _execute(self, request: IsolatedRequest, seconds: float) -> Execution:
-        self._check_stopped(request.query)
+    def _execute(self, request: IsolatedRequest, seconds: float) -> ExecutionResult:
+        self._raise_if_interrupted(request.query)
         if self._child is not None and not self._child.is_alive():
-            self._kill()
+            self._kill_child()
         while True:
             reused = self._child is not None
-            child = self._child = self._child or self._start()
+            child = self._child = self._child or self._start_child()
             try:
                 return self._send_and_receive(child, request, seconds)
             except (OSError, EOFError):
-                self._kill()
+                self._kill_child()
             except BaseException:
-                self._kill()  # its response must not be taken for that of the next query
+                self._kill_child()  # its response must not be taken for that of the next query
                 raise
             # Status 0 means that the child reached its idle timeout just as the query was sent.
             status = child.kill()
@@ -118,19 +118,21 @@ class IsolatedReader:
                 how = f"signal {-status}" if status and status < 0 else f"status {status}"
                 raise Unreachable(_CHILD_DESCRIPTION, f"the process ended unexpectedly with {how}")
 
-    def _start(self) -> ChildProcess:
-        setup = ChildSetup(self._config, self._keeps_file_open, IDLE_SECONDS)
+    def _start_child(self) -> ChildProcess:
+        setup = ChildProcessSettings(self._config, self._keeps_file_open, IDLE_SECONDS)
         try:
             return ChildProcess(_CHILD_MODULE, setup, runs_user_code=False)
         except OSError as error:
             raise Unreachable(_CHILD_DESCRIPTION, f"the process could not be started: {error}") from error
 
-    def _send_and_receive(self, child: ChildProcess, request: IsolatedRequest, seconds: float) -> Execution:
+    def _send_and_receive(
+        self, child: ChildProcess, request: IsolatedRequest, seconds: float
+    ) -> ExecutionResult:
         """Send a request and receive its response. Raise `OSError` or `EOFError` if the child has exited."""
-        kill_at = request.deadline + _GRACE_SECONDS
+        kill_at = request.deadline + _KILL_GRACE_SECONDS
 
         def check_wait() -> None:
-            self._check_stopped(request.query)
+            self._raise_if_interrupted(request.query)
             now = time.monotonic()
             if now > kill_at:
                 raise timeout_error(now - request.deadline + seconds, seconds)
@@ -139,13 +141,13 @@ class IsolatedReader:
         channel.send(request, check=check_wait)
         return channel.receive(check_wait)
 
-    def _check_stopped(self, query: Query) -> None:
+    def _raise_if_interrupted(self, query: Query) -> None:
         if self._is_interrupted or self._is_closed:
             raise Interrupted("the query")
         if query.number in cancelled_queries:
             raise Cancelled("the query")
 
-    def _kill(self) -> None:
+    def _kill_child(self) -> None:
         child, self._child = self._child, None
         if child is not None:
             child.kill()

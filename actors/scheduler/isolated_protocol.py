@@ -8,25 +8,25 @@ import msgspec
 
 from raylite.actors.platform.child import MessageCodec
 from raylite.actors.sqlite.engine import ExtensionFactories
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies import errors
 from raylite.policies.config import Config
 from raylite.policies.query import Query
 
 
-class ChildSetup(msgspec.Struct, frozen=True):
+class ChildProcessSettings(msgspec.Struct, frozen=True):
     """The settings with which an isolated reader's child process starts."""
 
     config: Config
     keeps_file_open: bool
-    idle_seconds: float
+    idle_exit_seconds: float
 
 
 class DatabaseFile(msgspec.Struct, frozen=True, array_like=True):
     """Tells a child process which file to open, whether the file is a primary's, and which extensions to load."""
 
     path: bytes
-    on_primary: bool
+    is_primary_file: bool
     extensions: tuple[str, ...] = ()
 
 
@@ -36,14 +36,14 @@ def extension_names(extensions: ExtensionFactories) -> tuple[str, ...]:
 
 
 class IsolatedRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request to the child process to run one read-only query. The response is an `Execution`.
+    """A request to the child process to run one read-only query. The response is an `ExecutionResult`.
 
     `deadline` is on the `time.monotonic` clock, which all processes of a machine share.
     """
 
     query: Query
     deadline: float
-    counters: tuple[int, int, int]
+    writer_counters: tuple[int, int, int]
     file: DatabaseFile
 
 
@@ -54,4 +54,6 @@ def _decode_error(_kind: type, value: Any) -> errors.Error:
 
 _ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=errors.encode)
 TO_CHILD_CODEC: Final = MessageCodec(_ENCODER, msgspec.msgpack.Decoder(IsolatedRequest))
-FROM_CHILD_CODEC: Final = MessageCodec(_ENCODER, msgspec.msgpack.Decoder(Execution, dec_hook=_decode_error))
+FROM_CHILD_CODEC: Final = MessageCodec(
+    _ENCODER, msgspec.msgpack.Decoder(ExecutionResult, dec_hook=_decode_error)
+)

@@ -14,28 +14,39 @@ JOB_CHECK_INTERVAL_SECONDS: Final = 0.01
 """Interval at which the event loop checks the jobs on worker threads, for example for timeouts."""
 STUCK_JOB_CHECK_INTERVAL_SECONDS: Final = 0.25
 """Interval at which the event loop checks a job that cannot be stopped."""
-_FIRST_POLL_SECONDS: Final = 0.001
+_FIRST_POLL_INTERVAL_SECONDS: Final = 0.001
 
 
-class Job(Generic[T]):
+class ThreadJob(Generic[T]):
     """A function that runs on a worker thread.
 
     Attributes:
-        done: Called on the loop with the finished job.
-        watch: Called on the loop every `JOB_CHECK_INTERVAL_SECONDS` while the job runs.
-        ended: A lock that the thread releases when the function has returned.
-        is_detached: Whether the thread must wake the loop, because the loop does not block on `ended`.
+        on_done: Called on the loop with the finished job.
+        periodic_check: Called on the loop every `JOB_CHECK_INTERVAL_SECONDS` while the job runs.
+        completion_lock: A lock that the thread releases when the function has returned.
+        must_wake_loop: Whether the thread must wake the loop, because the loop does not block on `completion_lock`.
     """
 
-    __slots__ = ("_error", "_function", "_result", "done", "ended", "is_detached", "watch")
+    __slots__ = (
+        "_error",
+        "_function",
+        "_result",
+        "completion_lock",
+        "must_wake_loop",
+        "on_done",
+        "periodic_check",
+    )
 
     def __init__(
-        self, function: Callable[[], T], done: Callable[[Job[T]], None], watch: Callable[[], None] | None
+        self,
+        function: Callable[[], T],
+        done: Callable[[ThreadJob[T]], None],
+        watch: Callable[[], None] | None,
     ) -> None:
-        self._function, self.done, self.watch = function, done, watch
+        self._function, self.on_done, self.periodic_check = function, done, watch
         self._error: BaseException | None = None
-        self.ended = machine.here.signal()
-        self.is_detached = False
+        self.completion_lock = machine.current_machine.new_wakeup_lock()
+        self.must_wake_loop = False
 
     def run(self) -> None:
         """Call the function and keep its result or exception."""
@@ -53,7 +64,7 @@ class Job(Generic[T]):
 
 async def wait_until(condition: Callable[[], object]) -> None:
     """Poll a condition at growing intervals, so that a wait for a stuck thread costs little."""
-    pause = _FIRST_POLL_SECONDS
+    pause = _FIRST_POLL_INTERVAL_SECONDS
     while not condition():
         await asyncio.sleep(pause)
         pause = min(1.5 * pause, STUCK_JOB_CHECK_INTERVAL_SECONDS)

@@ -22,11 +22,11 @@ import apsw
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.sqlite.batching import BatchSink
-from raylite.actors.sqlite.deadline import Deadline
+from raylite.actors.sqlite.batching import ResultBatchSink
+from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.errors import is_out_of_memory, out_of_memory
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.errors import is_out_of_memory, out_of_memory_error
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -35,22 +35,22 @@ from raylite.policies.query import Query
 
 T = TypeVar("T")
 
-OUT_OF_MEMORY_ATTEMPTS: Final = 3
+MAX_OUT_OF_MEMORY_ATTEMPTS: Final = 3
 """The most attempts at a query that runs out of memory, if other queries may be the cause."""
-RESULT_RESERVE_BYTES: Final = 64 << 20
+EXTRA_RESULT_MEMORY_BYTES: Final = 64 << 20
 """Memory that a host allows for query results, in addition to one result of the largest permitted size."""
 _ROW_OVERHEAD_BYTES: Final = 64
 """The memory that Python needs for a row beyond its encoded size."""
-_MIN_CHARGE_HEAP_DIVISOR: Final = 32
+_MIN_STOPPABLE_USAGE_HEAP_DIVISOR: Final = 32
 """A query is stopped to free memory only if it uses at least the heap limit divided by this number."""
-_MIN_CHECKS_BEFORE_STOP: Final = 3
+_MIN_CHECKS_BEFORE_STOPPING_QUERY: Final = 3
 """The number of memory checks that must measure a query before it is stopped in favour of other queries.
 
 The first check cannot tell which query holds the memory.
 """
 _MEMORY_RELEASE_WAIT_SECONDS: Final = 1.0
 """Longest wait for another query to free its memory."""
-_PAUSE_SECONDS: Final = 0.002
+_MEMORY_POLL_SECONDS: Final = 0.002
 _HEAP_EXHAUSTED_REASON: Final = "other queries in the database's host had used up SQLite's memory"
 
 
@@ -58,24 +58,24 @@ class QueryMemoryMeter:
     """The memory accounting of one running query.
 
     Attributes:
-        charge_bytes: The growth of the heap that is attributed to the query.
-        checks: How many checks under pressure have seen the query.
+        attributed_heap_bytes: The growth of the heap that is attributed to the query.
+        checks_under_pressure: How many checks under pressure have seen the query.
         is_paused: Whether the query's thread is paused, because queries run one at a time under memory pressure.
-        is_exempt_from_charge: Whether the query stays paused until the next check.
+        is_paused_until_next_check: Whether the query stays paused until the next check.
         ran_concurrently: Whether another query ran at the same time.
         heap_bytes_when_stopped: The heap's size when the query was stopped for its charge, or 0.
     """
 
-    def __init__(self, deadline: Deadline, results: ResultLimits) -> None:
-        self.deadline, self.results = deadline, results
+    def __init__(self, deadline: QueryDeadline, results: ResultLimits) -> None:
+        self.deadline, self.result_limits = deadline, results
         self.heap_bytes_at_start = apsw.memory_used()
-        self.charge_bytes = self.checks = self.heap_bytes_when_stopped = 0
-        self.is_paused = self.is_exempt_from_charge = self.ran_concurrently = False
+        self.attributed_heap_bytes = self.checks_under_pressure = self.heap_bytes_when_stopped = 0
+        self.is_paused = self.is_paused_until_next_check = self.ran_concurrently = False
 
     @property
     def result_bytes(self) -> int:
         """The memory of the rows that the query has returned so far."""
-        return self.results.bytes + _ROW_OVERHEAD_BYTES * self.results.rows
+        return self.result_limits.bytes + _ROW_OVERHEAD_BYTES * self.result_limits.rows
 
 
 class MemoryBudget:
@@ -88,8 +88,8 @@ class MemoryBudget:
         seconds: float,
         refusal: Error | None = None,
         budget_seconds: float = math.inf,
-        sink: BatchSink | None = None,
-    ) -> Execution:
+        sink: ResultBatchSink | None = None,
+    ) -> ExecutionResult:
         """Run a query within the memory budget. See `Engine.execute` for the arguments."""
         return engine.execute(query, seconds, refusal, budget_seconds, sink)
 
@@ -97,7 +97,7 @@ class MemoryBudget:
         """Return a context manager in which the engine's memory use counts toward the budget."""
         return contextlib.nullcontext()
 
-    def open(self, connect: Callable[[], T]) -> T:
+    def open_connection(self, connect: Callable[[], T]) -> T:
         """Open a SQLite connection with `connect`, within the memory budget."""
         return connect()
 
@@ -116,19 +116,21 @@ class SharedMemoryBudget(MemoryBudget):
 
     def __init__(self, config: Config) -> None:
         heap = config.sqlite_heap_bytes
-        self._pressure_threshold_bytes, self._stop_threshold_bytes = heap // 2, heap * 3 // 4
-        self._min_charge_to_stop_bytes = heap // _MIN_CHARGE_HEAP_DIVISOR
+        self._pressure_threshold_bytes, self._query_stop_threshold_bytes = heap // 2, heap * 3 // 4
+        self._min_stoppable_usage_bytes = heap // _MIN_STOPPABLE_USAGE_HEAP_DIVISOR
         # Whatever the settings are, raylite's own queries must be able to return a row of the largest size.
         self._max_result_bytes = (
             max(config.result_bytes, limits.ROW_BYTES)
             + _ROW_OVERHEAD_BYTES * config.result_rows
-            + RESULT_RESERVE_BYTES
+            + EXTRA_RESULT_MEMORY_BYTES
         )
-        self._meters: dict[QueryMemoryMeter, None] = {}  # threads change it, so read it through a copy
-        self._meter_with_turn: QueryMemoryMeter | None = None
-        self._stopped_meter: QueryMemoryMeter | None = None
-        self._release_deadline = 0.0
-        self._used_bytes = self._turns = self._started = 0
+        self._running_query_meters: dict[
+            QueryMemoryMeter, None
+        ] = {}  # threads change it, so read it through a copy
+        self._unpaused_query_meter: QueryMemoryMeter | None = None
+        self._stopped_query_meter: QueryMemoryMeter | None = None
+        self._memory_release_deadline = 0.0
+        self._last_heap_used_bytes = self._round_robin_counter = self._started_query_count = 0
         apsw.hard_heap_limit(heap)
         apsw.soft_heap_limit(heap // 4)
 
@@ -143,23 +145,26 @@ class SharedMemoryBudget(MemoryBudget):
         seconds: float,
         refusal: Error | None = None,
         budget_seconds: float = math.inf,
-        sink: BatchSink | None = None,
-    ) -> Execution:
+        sink: ResultBatchSink | None = None,
+    ) -> ExecutionResult:
         """Run a query. Retry it if other queries used up the heap, unless it began a commit or opened a cursor."""
         ends_at, attempts = boottime() + seconds, 0
         while True:
-            commits, attempts = engine.commits.begun, attempts + 1
+            commits, attempts = engine.commit_notifier.started_commit_count, attempts + 1
             with self.track_usage(engine) as meter:
                 execution = engine.execute(query, ends_at - boottime(), refusal, budget_seconds, sink)
-            if not is_out_of_memory(execution.error) or engine.commits.begun != commits:
+            if (
+                not is_out_of_memory(execution.error)
+                or engine.commit_notifier.started_commit_count != commits
+            ):
                 return execution
             if query.step > 0 and not engine.in_transaction:  # SQLite has rolled back the transaction
                 if self._is_heap_held_by_others(meter):
-                    return Execution([], False, TransactionLost(query.database, _HEAP_EXHAUSTED_REASON))
+                    return ExecutionResult([], False, TransactionLost(query.database, _HEAP_EXHAUSTED_REASON))
                 return execution
             if sink is not None and sink.has_started:
                 return execution
-            if attempts == OUT_OF_MEMORY_ATTEMPTS or not self._should_retry(meter, ends_at - boottime()):
+            if attempts == MAX_OUT_OF_MEMORY_ATTEMPTS or not self._should_retry(meter, ends_at - boottime()):
                 return execution
             if query.transaction and not query.step:
                 engine.roll_back()  # the first query begins the transaction again
@@ -168,29 +173,29 @@ class SharedMemoryBudget(MemoryBudget):
     def track_usage(self, engine: Engine) -> Generator[QueryMemoryMeter]:
         """Meter the memory that one connection uses until the block exits."""
         deadline = engine.deadline
-        while self._stopped_meter is not None and boottime() < self._release_deadline:
-            machine.here.sleep(_PAUSE_SECONDS)
+        while self._stopped_query_meter is not None and boottime() < self._memory_release_deadline:
+            machine.current_machine.sleep(_MEMORY_POLL_SECONDS)
         meter = QueryMemoryMeter(deadline, engine.result_limits)
-        meter.ran_concurrently = bool(self._meters)
-        self._started += 1
-        started, self._meters[meter] = self._started, None
-        deadline.pause = lambda: self._wait_for_turn(meter)
+        meter.ran_concurrently = bool(self._running_query_meters)
+        self._started_query_count += 1
+        started, self._running_query_meters[meter] = self._started_query_count, None
+        deadline.wait_for_turn = lambda: self._pause_while_other_query_runs(meter)
         try:
             yield meter
         finally:
-            deadline.pause = None
-            del self._meters[meter]
-            meter.ran_concurrently = meter.ran_concurrently or self._started != started
-            if self._stopped_meter is meter:
-                self._stopped_meter = None
+            deadline.wait_for_turn = None
+            del self._running_query_meters[meter]
+            meter.ran_concurrently = meter.ran_concurrently or self._started_query_count != started
+            if self._stopped_query_meter is meter:
+                self._stopped_query_meter = None
 
     def _should_retry(self, meter: QueryMemoryMeter, seconds: float) -> bool:
         """Return whether a query that lacked memory should run again. If so, wait up to `seconds` for memory."""
         if not meter.ran_concurrently:
             return False
-        if meter.heap_bytes_when_stopped - apsw.memory_used() >= self._min_charge_to_stop_bytes:
+        if meter.heap_bytes_when_stopped - apsw.memory_used() >= self._min_stoppable_usage_bytes:
             return False  # stopping it freed the memory
-        self._wait_for_relief(seconds)
+        self._wait_for_memory_pressure_to_end(seconds)
         return True
 
     def _is_heap_held_by_others(self, meter: QueryMemoryMeter) -> bool:
@@ -201,58 +206,65 @@ class SharedMemoryBudget(MemoryBudget):
             and apsw.memory_used() >= self._pressure_threshold_bytes
         )
 
-    def open(self, connect: Callable[[], T]) -> T:
+    def open_connection(self, connect: Callable[[], T]) -> T:
         """Open a SQLite connection, and retry if running queries have used up the heap."""
-        for _ in range(OUT_OF_MEMORY_ATTEMPTS - 1):
+        for _ in range(MAX_OUT_OF_MEMORY_ATTEMPTS - 1):
             try:
                 return connect()
             except LimitExceeded as error:
                 if not is_out_of_memory(error):
                     raise
-            self._wait_for_relief(_MEMORY_RELEASE_WAIT_SECONDS)
+            self._wait_for_memory_pressure_to_end(_MEMORY_RELEASE_WAIT_SECONDS)
         return connect()
 
     def check(self) -> None:
         """Attribute heap growth to running queries, and stop one if over budget. Call this every few milliseconds."""
-        meters = [*self._meters]
-        self._check_results(meters)
-        before, used = self._used_bytes, apsw.memory_used()
-        self._used_bytes = used
+        meters = [*self._running_query_meters]
+        self._enforce_result_memory_limit(meters)
+        before, used = self._last_heap_used_bytes, apsw.memory_used()
+        self._last_heap_used_bytes = used
         if used < self._pressure_threshold_bytes or not meters:
-            self._meter_with_turn = None
+            self._unpaused_query_meter = None
             for meter in meters:
-                meter.charge_bytes, meter.checks, meter.is_exempt_from_charge = 0, 0, False
+                meter.attributed_heap_bytes, meter.checks_under_pressure, meter.is_paused_until_next_check = (
+                    0,
+                    0,
+                    False,
+                )
                 meter.heap_bytes_at_start = used
             return
-        self._turns += 1
-        self._meter_with_turn = meters[self._turns % len(meters)]
+        self._round_robin_counter += 1
+        self._unpaused_query_meter = meters[self._round_robin_counter % len(meters)]
         for meter in meters:
-            if not meter.is_exempt_from_charge:
-                growth = used - (before if meter.checks else meter.heap_bytes_at_start)
-                meter.charge_bytes = max(0, meter.charge_bytes + growth)
-            meter.checks += 1
-            meter.is_exempt_from_charge = meter.is_paused and meter is not self._meter_with_turn
-        if used >= self._stop_threshold_bytes:
+            if not meter.is_paused_until_next_check:
+                growth = used - (before if meter.checks_under_pressure else meter.heap_bytes_at_start)
+                meter.attributed_heap_bytes = max(0, meter.attributed_heap_bytes + growth)
+            meter.checks_under_pressure += 1
+            meter.is_paused_until_next_check = meter.is_paused and meter is not self._unpaused_query_meter
+        if used >= self._query_stop_threshold_bytes:
             self._stop_largest_query(meters, used)
 
     def _stop_largest_query(self, meters: list[QueryMemoryMeter], used: int) -> None:
-        if self._stopped_meter in meters and boottime() < self._release_deadline:
+        if self._stopped_query_meter in meters and boottime() < self._memory_release_deadline:
             return
         # Of equal charges the newest query's counts, because it loses least if it has to run again.
         running = [one for one in reversed(meters) if not one.heap_bytes_when_stopped]
-        largest = max(running, key=lambda one: one.charge_bytes, default=None)
-        if largest is None or largest.charge_bytes < self._min_charge_to_stop_bytes:
+        largest = max(running, key=lambda one: one.attributed_heap_bytes, default=None)
+        if largest is None or largest.attributed_heap_bytes < self._min_stoppable_usage_bytes:
             return
-        if len(meters) > 1 and largest.checks < _MIN_CHECKS_BEFORE_STOP:
+        if len(meters) > 1 and largest.checks_under_pressure < _MIN_CHECKS_BEFORE_STOPPING_QUERY:
             return
         largest.heap_bytes_when_stopped = used
-        self._stopped_meter, self._release_deadline = largest, boottime() + _MEMORY_RELEASE_WAIT_SECONDS
-        largest.deadline.interrupt(out_of_memory(self._stop_threshold_bytes))
-        if largest not in self._meters:
-            self._stopped_meter = None
+        self._stopped_query_meter, self._memory_release_deadline = (
+            largest,
+            boottime() + _MEMORY_RELEASE_WAIT_SECONDS,
+        )
+        largest.deadline.interrupt(out_of_memory_error(self._query_stop_threshold_bytes))
+        if largest not in self._running_query_meters:
+            self._stopped_query_meter = None
 
-    def _check_results(self, meters: list[QueryMemoryMeter]) -> None:
-        running = [one for one in meters if one.deadline.error is None and one.deadline.is_running]
+    def _enforce_result_memory_limit(self, meters: list[QueryMemoryMeter]) -> None:
+        running = [one for one in meters if one.deadline.stop_error is None and one.deadline.is_running]
         if sum(one.result_bytes for one in running) > self._max_result_bytes:
             what = (
                 f"the results of the queries in this database's host exceed {self._max_result_bytes:,} bytes, "
@@ -261,21 +273,29 @@ class SharedMemoryBudget(MemoryBudget):
             error = Overloaded(what, self._max_result_bytes, "Try again later, or return fewer rows.")
             max(running, key=lambda one: one.result_bytes).deadline.interrupt(error)
 
-    def _wait_for_turn(self, meter: QueryMemoryMeter) -> None:
+    def _pause_while_other_query_runs(self, meter: QueryMemoryMeter) -> None:
         """Block the query's thread while it is another query's turn to run under memory pressure.
 
         SQLite's progress handler calls this.
         """
         deadline = meter.deadline
-        while meter.checks and (turn := self._meter_with_turn) is not meter and turn in self._meters:
-            if deadline.error is not None or boottime() > deadline.ends_at:
+        while (
+            meter.checks_under_pressure
+            and (turn := self._unpaused_query_meter) is not meter
+            and turn in self._running_query_meters
+        ):
+            if deadline.stop_error is not None or boottime() > deadline.ends_at:
                 break
             meter.is_paused = True
-            machine.here.sleep(_PAUSE_SECONDS)
+            machine.current_machine.sleep(_MEMORY_POLL_SECONDS)
         meter.is_paused = False
 
-    def _wait_for_relief(self, seconds: float) -> None:
+    def _wait_for_memory_pressure_to_end(self, seconds: float) -> None:
         until = boottime() + min(seconds, _MEMORY_RELEASE_WAIT_SECONDS)
-        machine.here.sleep(_PAUSE_SECONDS)
-        while apsw.memory_used() >= self._pressure_threshold_bytes and self._meters and boottime() < until:
-            machine.here.sleep(_PAUSE_SECONDS)
+        machine.current_machine.sleep(_MEMORY_POLL_SECONDS)
+        while (
+            apsw.memory_used() >= self._pressure_threshold_bytes
+            and self._running_query_meters
+            and boottime() < until
+        ):
+            machine.current_machine.sleep(_MEMORY_POLL_SECONDS)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.engine import Engine, ExtensionFactories
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies.config import Config
 from raylite.policies.query import Query
 
@@ -19,9 +19,9 @@ def read_past_state(
     config: Config,
     extensions: ExtensionFactories,
     cursor: Cursor | None,
-) -> Execution:
+) -> ExecutionResult:
     """Open a file that holds a past state of the database, run the query on this thread, and close the file."""
-    with closing(Engine.past_state_reader(path, config, extensions)) as engine:
+    with closing(Engine.open_immutable_reader(path, config, extensions)) as engine:
         if cursor is None:
             return engine.execute(query, seconds)
-        return cursor.fill(lambda sink: engine.execute(query, seconds, sink=sink))
+        return cursor.run_and_spool(lambda sink: engine.execute(query, seconds, sink=sink))

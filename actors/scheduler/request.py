@@ -28,7 +28,7 @@ class RequestState(enum.IntEnum):
     FAILED = enum.auto()
 
 
-class Transition(enum.IntEnum):
+class RequestEvent(enum.IntEnum):
     """An event that changes a request's state. REQUEUE is allowed only if the request has not changed the database."""
 
     START = enum.auto()
@@ -38,54 +38,54 @@ class Transition(enum.IntEnum):
     FAIL = enum.auto()
 
 
-TRANSITIONS: Final = {
-    (RequestState.QUEUED, Transition.START): RequestState.RUNNING,
-    (RequestState.QUEUED, Transition.FAIL): RequestState.REJECTED,
-    (RequestState.RUNNING, Transition.REQUEUE): RequestState.QUEUED,
-    (RequestState.RUNNING, Transition.FINISH): RequestState.AWAITING_QUORUM,
-    (RequestState.RUNNING, Transition.FAIL): RequestState.FAILED,
-    (RequestState.AWAITING_QUORUM, Transition.RESPOND): RequestState.DONE,
-    (RequestState.AWAITING_QUORUM, Transition.FAIL): RequestState.FAILED,
+REQUEST_TRANSITIONS: Final = {
+    (RequestState.QUEUED, RequestEvent.START): RequestState.RUNNING,
+    (RequestState.QUEUED, RequestEvent.FAIL): RequestState.REJECTED,
+    (RequestState.RUNNING, RequestEvent.REQUEUE): RequestState.QUEUED,
+    (RequestState.RUNNING, RequestEvent.FINISH): RequestState.AWAITING_QUORUM,
+    (RequestState.RUNNING, RequestEvent.FAIL): RequestState.FAILED,
+    (RequestState.AWAITING_QUORUM, RequestEvent.RESPOND): RequestState.DONE,
+    (RequestState.AWAITING_QUORUM, RequestEvent.FAIL): RequestState.FAILED,
 }
-_FINAL_STATES: Final = frozenset(RequestState) - {state for state, _ in TRANSITIONS}
+_FINAL_STATES: Final = frozenset(RequestState) - {state for state, _ in REQUEST_TRANSITIONS}
 
 
-class Request:
+class ScheduledRequest:
     """One attempt at a query, as a primary or replica queues and runs it. Only the event loop changes its state.
 
     Attributes:
-        arrived: When the query reached this actor, on the clock of `boottime`.
+        arrived_at: When the query reached this actor, on the clock of `boottime`.
         deadline: When the query times out.
         cursor: Takes the rows after the first batch, if the query asks for batches.
     """
 
-    __slots__ = ("arrived", "cursor", "deadline", "query", "state")
+    __slots__ = ("arrived_at", "cursor", "deadline", "query", "state")
 
     def __init__(self, query: Query, arrived: float, seconds: float) -> None:
-        self.query, self.arrived, self.deadline = query, arrived, arrived + seconds
+        self.query, self.arrived_at, self.deadline = query, arrived, arrived + seconds
         self.state = RequestState.QUEUED
         self.cursor: Cursor | None = None
 
-    def apply(self, transition: Transition) -> None:
+    def apply_event(self, transition: RequestEvent) -> None:
         """Move the request to its next state. Raises `KeyError` for an event that the current state does not allow."""
-        self.state = TRANSITIONS[self.state, transition]
+        self.state = REQUEST_TRANSITIONS[self.state, transition]
 
     @property
-    def is_final(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the request has finished, with a response or an error."""
         return self.state in _FINAL_STATES
 
     @property
-    def start_deadline(self) -> float:
+    def queue_deadline(self) -> float:
         """The time at which a queued request is rejected: early enough for the error to reach the client."""
-        return self.deadline - min(limits.RESPONSE_GRACE_SECONDS, (self.deadline - self.arrived) / 10)
+        return self.deadline - min(limits.RESPONSE_GRACE_SECONDS, (self.deadline - self.arrived_at) / 10)
 
 
-R = TypeVar("R", bound=Request)
+R = TypeVar("R", bound=ScheduledRequest)
 
 
 class RequestQueue(Generic[R]):
-    """A FIFO queue of requests. A request that is still queued at its `start_deadline` goes to the callback `expired`.
+    """A FIFO queue of requests. A request that is still queued at its `queue_deadline` goes to the callback `expired`.
 
     One timer serves the whole queue.
     """
@@ -93,8 +93,8 @@ class RequestQueue(Generic[R]):
     def __init__(self, expired: Callable[[R], None]) -> None:
         self._on_expired = expired
         self._requests: OrderedDict[R, None] = OrderedDict()
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = math.inf
+        self._expiry_timer: asyncio.TimerHandle | None = None
+        self._next_expiry_at = math.inf
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -107,8 +107,8 @@ class RequestQueue(Generic[R]):
         self._requests[request] = None
         if front:
             self._requests.move_to_end(request, last=False)
-        if request.start_deadline < self._timer_at:
-            self._set_timer(request.start_deadline)
+        if request.queue_deadline < self._next_expiry_at:
+            self._set_expiry_timer(request.queue_deadline)
 
     def first(self) -> R | None:
         """Return the request at the front without removing it."""
@@ -122,19 +122,21 @@ class RequestQueue(Generic[R]):
         """Remove and return all requests."""
         requests = [*self._requests]
         self._requests.clear()
-        self._set_timer(math.inf)
+        self._set_expiry_timer(math.inf)
         return requests
 
-    def _set_timer(self, at: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer, self._timer_at = None, at
+    def _set_expiry_timer(self, at: float) -> None:
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        self._expiry_timer, self._next_expiry_at = None, at
         if at < math.inf:  # at least a millisecond, which is the resolution of the loop's timers
-            self._timer = asyncio.get_running_loop().call_later(max(0.001, at - boottime()), self._expire)
+            self._expiry_timer = asyncio.get_running_loop().call_later(
+                max(0.001, at - boottime()), self._expire_overdue_requests
+            )
 
-    def _expire(self) -> None:
+    def _expire_overdue_requests(self) -> None:
         now = boottime()
-        for request in [one for one in self._requests if one.start_deadline <= now]:
+        for request in [one for one in self._requests if one.queue_deadline <= now]:
             if self.remove(request):
                 self._on_expired(request)
-        self._set_timer(min((one.start_deadline for one in self._requests), default=math.inf))
+        self._set_expiry_timer(min((one.queue_deadline for one in self._requests), default=math.inf))

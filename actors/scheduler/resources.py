@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from raylite.actors.scheduler.fairness import HOST_QUERIES, AdmissionControl, FairSemaphore
+from raylite.actors.scheduler.fairness import MAX_HOST_QUERIES_IN_FLIGHT, AdmissionControl, FairSemaphore
 from raylite.actors.scheduler.isolated import IsolatedReader
 from raylite.actors.scheduler.memory import MemoryBudget, SharedMemoryBudget
 from raylite.actors.scheduler.thread_pool import ThreadPool
@@ -18,25 +18,25 @@ from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.policies import limits
 from raylite.policies.config import Config
 
-LONG_READS: Final = 64
+MAX_HOST_LONG_READS: Final = 64
 """The most reads in one host that may run until their timeouts.
 
-Any further read may run for `SLOW_SECONDS`, and must then wait for a slot.
+Any further read may run for `SLOW_QUERY_THRESHOLD_SECONDS`, and must then wait for a slot.
 """
-FURTHER_LONG_READS: Final = 16
+LONG_READ_FAIRNESS_THRESHOLD: Final = 16
 """Once a host runs this many long reads, only a database without a running long read may start one."""
-HOST_ISOLATED_READERS: Final = 4
+HOST_ISOLATED_READER_COUNT: Final = 4
 """The number of child processes in which a host runs the queries of read-only tokens. Each takes about 25 MB."""
 MAX_HOST_LOOP_BLOCK_SECONDS: Final = 0.01
 """Total time for which all hosted databases may block the host's event loop before it handles other events."""
-HOST_CACHED_STATEMENTS: Final = 48
+HOST_STATEMENT_CACHE_SIZE: Final = 48
 """The size of a writer's statement cache in a host. A statement takes a few kilobytes, even in an idle database."""
 IDLE_SECONDS: Final = 2.0
 """Idle time after which a hosted database releases its caches and read connections.
 
 The release can come up to twice this time after the last activity.
 """
-_IDLE_CALLBACKS_PER_TURN: Final = 32
+_IDLE_CALLBACKS_PER_LOOP_ITERATION: Final = 32
 """The most idle callbacks that one iteration of the event loop calls. Each takes about 0.2 ms."""
 
 
@@ -48,8 +48,8 @@ class IdleDetector:
     """
 
     def __init__(self, seconds: float | None) -> None:
-        self._seconds, self._loop = seconds, asyncio.get_running_loop()
-        self._active_callbacks: dict[Callable[[], None], None] = {}
+        self._idle_period_seconds, self._loop = seconds, asyncio.get_running_loop()
+        self._recently_active_callbacks: dict[Callable[[], None], None] = {}
         self._inactive_callbacks: dict[Callable[[], None], None] = {}
         self._timer: asyncio.TimerHandle | None = None
 
@@ -58,72 +58,77 @@ class IdleDetector:
 
         The callback also identifies the database. It must not raise.
         """
-        if self._seconds is None:
+        if self._idle_period_seconds is None:
             return
-        self._active_callbacks[on_idle] = None
+        self._recently_active_callbacks[on_idle] = None
         self._inactive_callbacks.pop(on_idle, None)
         if self._timer is None:
-            self._timer = self._loop.call_later(self._seconds, self._notify_idle, self._seconds)
+            self._timer = self._loop.call_later(
+                self._idle_period_seconds, self._notify_idle, self._idle_period_seconds
+            )
 
-    def forget(self, on_idle: Callable[[], None]) -> None:
+    def unregister(self, on_idle: Callable[[], None]) -> None:
         """Stop tracking a database, so that its `on_idle` callback is not called."""
-        self._active_callbacks.pop(on_idle, None)
+        self._recently_active_callbacks.pop(on_idle, None)
         self._inactive_callbacks.pop(on_idle, None)
 
     def stop(self) -> None:
         """Forget all databases and cancel the timer."""
-        self._active_callbacks.clear()
+        self._recently_active_callbacks.clear()
         self._inactive_callbacks.clear()
         if self._timer is not None:
             self._timer.cancel()
 
     def _notify_idle(self, seconds: float) -> None:
-        for on_idle in [*islice(self._inactive_callbacks, _IDLE_CALLBACKS_PER_TURN)]:
+        for on_idle in [*islice(self._inactive_callbacks, _IDLE_CALLBACKS_PER_LOOP_ITERATION)]:
             self._inactive_callbacks.pop(on_idle, None)
             on_idle()
         if self._inactive_callbacks:
             self._timer = self._loop.call_later(0, self._notify_idle, seconds)
             return
-        self._inactive_callbacks, self._active_callbacks = self._active_callbacks, {}
+        self._inactive_callbacks, self._recently_active_callbacks = self._recently_active_callbacks, {}
         self._timer = (
             self._loop.call_later(seconds, self._notify_idle, seconds) if self._inactive_callbacks else None
         )
 
 
 @dataclass(frozen=True, slots=True)
-class Resources:
+class SqlResources:
     """The threads, memory and limits with which a process runs SQL. All databases of a host share one set.
 
-    `dedicated` and `shared` hold every difference between the two. Everything belongs to the process's event loop.
+    `for_dedicated_actor` and `for_host` hold every difference between the two. Everything belongs to the process's
+    event loop.
 
     Attributes:
-        threads: The worker threads.
-        memory: The budgets for the SQLite heap and for results.
-        admission: The limit on queries in flight.
+        thread_pool: The worker threads.
+        memory_budget: The budgets for the SQLite heap and for results.
+        admission_control: The limit on queries in flight.
         long_read_slots: One slot for each read that may run until its timeout.
-        isolated_slots: One slot for each isolated reader. Only the holder of a slot may take a free reader.
+        isolated_reader_slots: One slot for each isolated reader. Only the holder of a slot may take a free reader.
         isolated_readers: All the child processes for the queries of read-only tokens.
         free_isolated_readers: Those that are not running a query.
         idle_detector: Makes idle databases release their caches and read connections.
-        cached_statements: The size of a write connection's statement cache.
-        allows_inline: Whether SQL may run on the event loop.
-        stop_seconds: How long a database that closes waits for its running jobs.
+        statement_cache_size: The size of a write connection's statement cache.
+        allows_sql_on_event_loop: Whether SQL may run on the event loop.
+        stop_timeout_seconds: How long a database that closes waits for its running jobs.
     """
 
-    threads: ThreadPool
-    memory: MemoryBudget
-    admission: AdmissionControl
+    thread_pool: ThreadPool
+    memory_budget: MemoryBudget
+    admission_control: AdmissionControl
     long_read_slots: FairSemaphore
-    isolated_slots: FairSemaphore
+    isolated_reader_slots: FairSemaphore
     isolated_readers: tuple[IsolatedReader, ...]
     free_isolated_readers: list[IsolatedReader]
     idle_detector: IdleDetector
-    cached_statements: int
-    allows_inline: bool
-    stop_seconds: float
+    statement_cache_size: int
+    allows_sql_on_event_loop: bool
+    stop_timeout_seconds: float
 
     @classmethod
-    def dedicated(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> Resources:
+    def for_dedicated_actor(
+        cls, name: str, config: Config, crash: Callable[[BaseException], None]
+    ) -> SqlResources:
         """Create the resources for a process with one database. Only the database's own limits apply.
 
         Args:
@@ -132,55 +137,62 @@ class Resources:
             crash: Ends the process after a fault that belongs to no database.
         """
         memory = MemoryBudget()
-        readers = tuple(IsolatedReader(config, keeps_file_open=True) for _ in range(limits.ISOLATED_READERS))
+        readers = tuple(
+            IsolatedReader(config, keeps_file_open=True) for _ in range(limits.MAX_READER_PROCESSES)
+        )
         return cls(
-            threads=ThreadPool(
+            thread_pool=ThreadPool(
                 name,
                 memory.check,
                 crash,
-                slow_jobs=0,  # one database has fewer connections than `MAX_FAST_JOBS`
-                blocked_seconds=limits.SLOW_SECONDS,
+                slow_jobs=0,  # one database has fewer connections than `MAX_CONCURRENT_FAST_JOBS`
+                blocked_seconds=limits.SLOW_QUERY_THRESHOLD_SECONDS,
                 skip_wait_after_seconds=math.inf,
             ),
-            memory=memory,
-            admission=AdmissionControl(sys.maxsize),
+            memory_budget=memory,
+            admission_control=AdmissionControl(sys.maxsize),
             long_read_slots=FairSemaphore(limits.READ_CONNECTIONS, limits.READ_CONNECTIONS),
-            isolated_slots=FairSemaphore(len(readers), len(readers)),
+            isolated_reader_slots=FairSemaphore(len(readers), len(readers)),
             isolated_readers=readers,
             free_isolated_readers=[*readers],
             idle_detector=IdleDetector(None),
-            cached_statements=STATEMENT_CACHE_SIZE,
-            allows_inline=True,
-            stop_seconds=limits.CLOSE_DATABASE_SECONDS,
+            statement_cache_size=STATEMENT_CACHE_SIZE,
+            allows_sql_on_event_loop=True,
+            stop_timeout_seconds=limits.DATABASE_CLOSE_TIMEOUT_SECONDS,
         )
 
     @classmethod
-    def shared(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> Resources:
-        """Return the resources of a host, which no single database can use up. See `dedicated` for the arguments."""
+    def for_host(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> SqlResources:
+        """Return the resources of a host, which no single database can use up.
+
+        See `for_dedicated_actor` for the arguments.
+        """
         memory = SharedMemoryBudget(config)
         # The next query may be another tenant's, so a child closes the file after each query.
-        readers = tuple(IsolatedReader(config, keeps_file_open=False) for _ in range(HOST_ISOLATED_READERS))
+        readers = tuple(
+            IsolatedReader(config, keeps_file_open=False) for _ in range(HOST_ISOLATED_READER_COUNT)
+        )
         return cls(
-            threads=ThreadPool(
+            thread_pool=ThreadPool(
                 name,
                 memory.check,
                 crash,
-                slow_jobs=config.host_capacity + LONG_READS,
+                slow_jobs=config.host_capacity + MAX_HOST_LONG_READS,
                 blocked_seconds=MAX_HOST_LOOP_BLOCK_SECONDS,
-                skip_wait_after_seconds=limits.HANDOFF_SECONDS,
+                skip_wait_after_seconds=limits.WORKER_THREAD_BLOCKING_WAIT_SECONDS,
             ),
-            memory=memory,
-            admission=AdmissionControl(HOST_QUERIES),
-            long_read_slots=FairSemaphore(LONG_READS, FURTHER_LONG_READS),
-            isolated_slots=FairSemaphore(len(readers), limits.ISOLATED_READERS),
+            memory_budget=memory,
+            admission_control=AdmissionControl(MAX_HOST_QUERIES_IN_FLIGHT),
+            long_read_slots=FairSemaphore(MAX_HOST_LONG_READS, LONG_READ_FAIRNESS_THRESHOLD),
+            isolated_reader_slots=FairSemaphore(len(readers), limits.MAX_READER_PROCESSES),
             isolated_readers=readers,
             free_isolated_readers=[*readers],
             idle_detector=IdleDetector(IDLE_SECONDS),
-            cached_statements=HOST_CACHED_STATEMENTS,
+            statement_cache_size=HOST_STATEMENT_CACHE_SIZE,
             # Other parameters can make fast SQL slow, and even a short write can wait for the disk. Other databases
             # would wait with it.
-            allows_inline=False,
-            stop_seconds=math.inf,  # the host reports a guest that does not stop
+            allows_sql_on_event_loop=False,
+            stop_timeout_seconds=math.inf,  # the host reports a guest that does not stop
         )
 
     async def stop(self) -> None:
@@ -191,5 +203,5 @@ class Resources:
         self.idle_detector.stop()
         for reader in self.isolated_readers:
             reader.close()
-        self.memory.close()
-        await self.threads.stop()
+        self.memory_budget.close()
+        await self.thread_pool.stop()

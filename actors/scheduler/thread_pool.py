@@ -15,17 +15,17 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.job import (
     JOB_CHECK_INTERVAL_SECONDS,
     STUCK_JOB_CHECK_INTERVAL_SECONDS,
-    Job,
+    ThreadJob,
     wait_until,
 )
 from raylite.policies import limits
 
-MAX_FAST_JOBS: Final = 16
-"""The most jobs that run at a time, not counting those that have already run for `SLOW_SECONDS`."""
+MAX_CONCURRENT_FAST_JOBS: Final = 16
+"""The most jobs that run at a time, not counting those that have already run for `SLOW_QUERY_THRESHOLD_SECONDS`."""
 THREAD_IDLE_SECONDS: Final = 5.0
 """Idle time after which a worker thread exits. The exit can come up to twice this time after its last job."""
 
-_ThreadInbox = queue.SimpleQueue[Job[Any] | None]
+_ThreadInbox = queue.SimpleQueue[ThreadJob[Any] | None]
 """The queue on which one thread waits for its next job. None ends the thread."""
 
 
@@ -33,30 +33,30 @@ class ThreadPoolTenant:
     """The state that a shared `ThreadPool` keeps for one database.
 
     Attributes:
-        crash: Called with an exception that one of the database's callbacks raised.
-        jobs: The number of its jobs that are queued or running.
-        is_stuck: Whether one of its jobs cannot be stopped.
+        on_callback_error: Called with an exception that one of the database's callbacks raised.
+        unfinished_job_count: The number of its jobs that are queued or running.
+        has_stuck_job: Whether one of its jobs cannot be stopped.
         was_last_job_slow: Whether its last job was so slow that blocking the loop for the next is probably in vain.
     """
 
-    __slots__ = ("crash", "is_stuck", "jobs", "was_last_job_slow")
+    __slots__ = ("has_stuck_job", "on_callback_error", "unfinished_job_count", "was_last_job_slow")
 
     def __init__(self, crash: Callable[[BaseException], None]) -> None:
-        self.crash, self.jobs = crash, 0
-        self.is_stuck = self.was_last_job_slow = False
+        self.on_callback_error, self.unfinished_job_count = crash, 0
+        self.has_stuck_job = self.was_last_job_slow = False
 
 
 class ThreadPool:
     """Runs the jobs of one or many databases on threads that start on demand. All methods belong to the event loop.
 
-    A slow job stops counting toward `MAX_FAST_JOBS`, so slow jobs cannot keep fast ones from starting. Databases whose
-    jobs must wait take turns. Each database queues at most one job for each of its connections.
+    A slow job stops counting toward `MAX_CONCURRENT_FAST_JOBS`, so slow jobs cannot keep fast ones from starting.
+    Databases whose jobs must wait take turns. Each database queues at most one job for each of its connections.
 
     Args:
         name: The name of the threads.
         check: Called whenever the timer watches the running jobs.
         crash: Called with an exception that `check` raised.
-        slow_jobs: The number of threads beyond `MAX_FAST_JOBS`.
+        slow_jobs: The number of threads beyond `MAX_CONCURRENT_FAST_JOBS`.
         blocked_seconds: The time for which SQL may block the loop before the loop handles other events.
         skip_wait_after_seconds: After a job that took longer, the loop does not block for the tenant's next job.
 
@@ -74,53 +74,58 @@ class ThreadPool:
         blocked_seconds: float,
         skip_wait_after_seconds: float,
     ) -> None:
-        self._name, self._max_threads, self._check, self._on_crash = (
+        self._thread_name, self._max_threads, self._periodic_check, self._on_crash = (
             name,
-            slow_jobs + MAX_FAST_JOBS,
+            slow_jobs + MAX_CONCURRENT_FAST_JOBS,
             check,
             crash,
         )
-        self._max_blocked_seconds, self._skip_wait_after_seconds = blocked_seconds, skip_wait_after_seconds
+        self._max_loop_blocked_seconds, self._slow_job_threshold_seconds = (
+            blocked_seconds,
+            skip_wait_after_seconds,
+        )
         self._loop = asyncio.get_running_loop()
         self._threads: dict[_ThreadInbox, threading.Thread] = {}
         self._stopping_threads: list[threading.Thread] = []
         self._idle_threads: list[tuple[_ThreadInbox, float]] = []
-        self._running: dict[Job[Any], tuple[ThreadPoolTenant, _ThreadInbox, float]] = {}
-        self._fast_jobs: set[Job[Any]] = set()
-        self._queued_jobs: dict[ThreadPoolTenant, deque[Job[Any]]] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._running_jobs: dict[ThreadJob[Any], tuple[ThreadPoolTenant, _ThreadInbox, float]] = {}
+        self._fast_jobs: set[ThreadJob[Any]] = set()
+        self._queued_jobs: dict[ThreadPoolTenant, deque[ThreadJob[Any]]] = {}
+        self._job_check_timer: asyncio.TimerHandle | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
-        self._blocked_seconds = 0.0
+        self._loop_blocked_seconds = 0.0
         self._is_stopped = self._is_check_interval_long = False
         self.may_block_loop = True
 
-    def add_blocked_time(self, seconds: float) -> None:
+    def add_loop_blocked_time(self, seconds: float) -> None:
         """Add to the time for which SQL has blocked the event loop. At the limit, `may_block_loop` becomes False."""
-        self._blocked_seconds += seconds
-        if self.may_block_loop and self._blocked_seconds >= self._max_blocked_seconds:
+        self._loop_blocked_seconds += seconds
+        if self.may_block_loop and self._loop_blocked_seconds >= self._max_loop_blocked_seconds:
             self.may_block_loop = False
-            self._loop.call_soon(self._reset_blocked_time)
+            self._loop.call_soon(self._reset_loop_blocked_time)
 
-    def start(self, tenant: ThreadPoolTenant, job: Job[Any], wait: bool) -> None:
-        """Run a job now, or queue it if no thread is free. See `DatabaseWorkers.start` for `wait`."""
-        tenant.jobs += 1
+    def start_job(self, tenant: ThreadPoolTenant, job: ThreadJob[Any], wait: bool) -> None:
+        """Run a job now, or queue it if no thread is free. See `DatabaseWorkers.start_job` for `wait`."""
+        tenant.unfinished_job_count += 1
         inbox = None if self._queued_jobs else self._take_free_thread()
-        job.is_detached = inbox is None or not (wait and self.may_block_loop) or tenant.was_last_job_slow
+        job.must_wake_loop = inbox is None or not (wait and self.may_block_loop) or tenant.was_last_job_slow
         if inbox is None:
             self._queued_jobs.setdefault(tenant, deque()).append(job)
         else:
-            started_at = self._run(tenant, job, inbox)
-            if not job.is_detached:
-                has_ended = job.ended.acquire(timeout=limits.HANDOFF_SECONDS)
-                self.add_blocked_time(boottime() - started_at)
+            started_at = self._dispatch_job(tenant, job, inbox)
+            if not job.must_wake_loop:
+                has_ended = job.completion_lock.acquire(timeout=limits.WORKER_THREAD_BLOCKING_WAIT_SECONDS)
+                self.add_loop_blocked_time(boottime() - started_at)
                 if has_ended:
-                    self._finish(job)
+                    self._finish_job(job)
                     return
-                job.is_detached = True
-                if job.ended.acquire(blocking=False):  # the thread may have read `is_detached` too early
-                    self._loop.call_soon(self._finish, job)
-        if self._timer is None or self._is_check_interval_long:
-            self._set_timer(rarely=False)
+                job.must_wake_loop = True
+                if job.completion_lock.acquire(
+                    blocking=False
+                ):  # the thread may have read `is_detached` too early
+                    self._loop.call_soon(self._finish_job, job)
+        if self._job_check_timer is None or self._is_check_interval_long:
+            self._set_job_check_timer(rarely=False)
 
     async def stop(self) -> None:
         """End the idle threads. A thread that is stuck ends with its job. Safe to repeat."""
@@ -132,35 +137,37 @@ class ThreadPool:
         threads, deadline = self._stopping_threads, boottime() + limits.STUCK_SECONDS
         await wait_until(lambda: boottime() > deadline or not any(one.is_alive() for one in threads))
 
-    def _work(self, inbox: _ThreadInbox) -> None:
+    def _run_worker_thread(self, inbox: _ThreadInbox) -> None:
         """Run the jobs that arrive in the inbox. This is the body of a worker thread."""
         while (job := inbox.get()) is not None:
             job.run()
-            job.ended.release()
-            if job.is_detached:
+            job.completion_lock.release()
+            if job.must_wake_loop:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
-                    self._loop.call_soon_threadsafe(self._finish, job)
+                    self._loop.call_soon_threadsafe(self._finish_job, job)
             del job  # its result may be large, and the next job far off
 
     def _take_free_thread(self) -> _ThreadInbox | None:
-        if len(self._fast_jobs) >= MAX_FAST_JOBS:
+        if len(self._fast_jobs) >= MAX_CONCURRENT_FAST_JOBS:
             return None
         if self._idle_threads:
             return self._idle_threads.pop()[0]
         return self._start_thread() if len(self._threads) < self._max_threads else None
 
     def _start_thread(self) -> _ThreadInbox | None:
-        inbox: _ThreadInbox = machine.here.queue()
+        inbox: _ThreadInbox = machine.current_machine.new_queue()
         try:
-            self._threads[inbox] = machine.here.thread(lambda: self._work(inbox), self._name)
+            self._threads[inbox] = machine.current_machine.start_thread(
+                lambda: self._run_worker_thread(inbox), self._thread_name
+            )
         except RuntimeError:  # the system has no thread to spare; the timer tries again
             return None
         return inbox
 
-    def _run(self, tenant: ThreadPoolTenant, job: Job[Any], inbox: _ThreadInbox) -> float:
+    def _dispatch_job(self, tenant: ThreadPoolTenant, job: ThreadJob[Any], inbox: _ThreadInbox) -> float:
         """Hand a job to a thread, and return its start time."""
         now = boottime()
-        self._running[job] = tenant, inbox, now
+        self._running_jobs[job] = tenant, inbox, now
         self._fast_jobs.add(job)
         inbox.put(job)
         return now
@@ -169,19 +176,19 @@ class ThreadPool:
         while self._queued_jobs and (inbox := self._take_free_thread()) is not None:
             tenant = next(iter(self._queued_jobs))
             jobs = self._queued_jobs.pop(tenant)
-            self._run(tenant, jobs.popleft(), inbox)
+            self._dispatch_job(tenant, jobs.popleft(), inbox)
             if jobs:
                 self._queued_jobs[tenant] = jobs
 
-    def _finish(self, job: Job[Any]) -> None:
+    def _finish_job(self, job: ThreadJob[Any]) -> None:
         """Free the job's thread and call the job's `done` callback. A second call for the same job does nothing."""
-        running = self._running.pop(job, None)
+        running = self._running_jobs.pop(job, None)
         if running is None:
             return
         (tenant, inbox, started_at), now = running, boottime()
         self._fast_jobs.discard(job)
-        tenant.jobs -= 1
-        tenant.was_last_job_slow = job.is_detached and now - started_at > self._skip_wait_after_seconds
+        tenant.unfinished_job_count -= 1
+        tenant.was_last_job_slow = job.must_wake_loop and now - started_at > self._slow_job_threshold_seconds
         if self._is_stopped:
             self._stopping_threads.append(self._end_thread(inbox))
         else:
@@ -191,35 +198,36 @@ class ThreadPool:
         if self._queued_jobs:
             self._start_queued_jobs()
         try:
-            job.done(job)
+            job.on_done(job)
         except Exception as error:  # noqa: BLE001 - the loop would only log it, and requests would wait for ever
-            tenant.crash(error)
+            tenant.on_callback_error(error)
 
-    def _watch(self) -> None:
-        self._timer, slow_since = None, boottime() - limits.SLOW_SECONDS
-        for job, (tenant, _, started_at) in [*self._running.items()]:
+    def _check_running_jobs(self) -> None:
+        self._job_check_timer, slow_since = None, boottime() - limits.SLOW_QUERY_THRESHOLD_SECONDS
+        for job, (tenant, _, started_at) in [*self._running_jobs.items()]:
             if started_at <= slow_since:
                 self._fast_jobs.discard(job)
-            if job.watch is not None and job in self._running:
+            if job.periodic_check is not None and job in self._running_jobs:
                 try:
-                    job.watch()
-                except Exception as error:  # noqa: BLE001 - as in `_finish`
-                    tenant.crash(error)
+                    job.periodic_check()
+                except Exception as error:  # noqa: BLE001 - as in `_finish_job`
+                    tenant.on_callback_error(error)
         try:
-            self._check()
-        except Exception as error:  # noqa: BLE001 - as in `_finish`
+            self._periodic_check()
+        except Exception as error:  # noqa: BLE001 - as in `_finish_job`
             self._on_crash(error)
         self._start_queued_jobs()
-        if self._running or self._queued_jobs:
-            are_stuck = all(tenant.is_stuck for tenant, _, _ in self._running.values())
-            self._set_timer(rarely=are_stuck and not self._queued_jobs)
+        if self._running_jobs or self._queued_jobs:
+            are_stuck = all(tenant.has_stuck_job for tenant, _, _ in self._running_jobs.values())
+            self._set_job_check_timer(rarely=are_stuck and not self._queued_jobs)
 
-    def _set_timer(self, *, rarely: bool) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+    def _set_job_check_timer(self, *, rarely: bool) -> None:
+        if self._job_check_timer is not None:
+            self._job_check_timer.cancel()
         self._is_check_interval_long = rarely
-        self._timer = self._loop.call_later(
-            STUCK_JOB_CHECK_INTERVAL_SECONDS if rarely else JOB_CHECK_INTERVAL_SECONDS, self._watch
+        self._job_check_timer = self._loop.call_later(
+            STUCK_JOB_CHECK_INTERVAL_SECONDS if rarely else JOB_CHECK_INTERVAL_SECONDS,
+            self._check_running_jobs,
         )
 
     def _end_idle_threads(self) -> None:
@@ -234,5 +242,5 @@ class ThreadPool:
         inbox.put(None)
         return self._threads.pop(inbox)
 
-    def _reset_blocked_time(self) -> None:
-        self._blocked_seconds, self.may_block_loop = 0.0, True
+    def _reset_loop_blocked_time(self) -> None:
+        self._loop_blocked_seconds, self.may_block_loop = 0.0, True

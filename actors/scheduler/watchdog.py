@@ -8,15 +8,15 @@ from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded
 
 
-def check_overrun(engine: Engine) -> LimitExceeded | None:
+def interrupt_overdue_statement(engine: Engine) -> LimitExceeded | None:
     """Interrupt the engine's statement if it is late. Return an error if the statement is stuck.
 
     SQLite notices an interrupt only between steps, and one step can take hours. Only the end of the process stops it.
     """
-    late = boottime() - engine.ends_at
+    late = boottime() - engine.query_times_out_at
     if late <= 0:
         return None
-    engine.expire()
+    engine.time_out_query()
     if late <= limits.STUCK_SECONDS:
         return None
     return LimitExceeded(

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.job import Job, wait_until
-from raylite.actors.scheduler.resources import Resources
+from raylite.actors.scheduler.job import ThreadJob, wait_until
+from raylite.actors.scheduler.resources import SqlResources
 from raylite.actors.scheduler.thread_pool import ThreadPoolTenant
 from raylite.policies.errors import Unreachable
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class DatabaseWorkers:
-    """Runs one database's jobs on the threads of its `Resources`. All methods belong to the event loop.
+    """Runs one database's jobs on the threads of its `SqlResources`. All methods belong to the event loop.
 
     Args:
         name: The database's name.
@@ -29,9 +29,9 @@ class DatabaseWorkers:
         resources: The resources of the process.
     """
 
-    def __init__(self, name: str, crash: Callable[[BaseException], None], resources: Resources) -> None:
-        self._name, self.resources = name, resources
-        self._threads, self._tenant = resources.threads, ThreadPoolTenant(crash)
+    def __init__(self, name: str, crash: Callable[[BaseException], None], resources: SqlResources) -> None:
+        self._database_name, self.resources = name, resources
+        self._thread_pool, self._thread_pool_tenant = resources.thread_pool, ThreadPoolTenant(crash)
         self._loop = asyncio.get_running_loop()
         self._is_stopped = False
         self._idle_callbacks: list[Callable[[], None]] = []
@@ -39,16 +39,16 @@ class DatabaseWorkers:
     @property
     def may_block_loop(self) -> bool:
         """Whether SQL may block the event loop any longer before the loop handles other events, such as heartbeats."""
-        return self._threads.may_block_loop
+        return self._thread_pool.may_block_loop
 
-    def add_blocked_time(self, seconds: float) -> None:
+    def add_loop_blocked_time(self, seconds: float) -> None:
         """Add to the time for which SQL has blocked the event loop. At the limit, `may_block_loop` becomes False."""
-        self._threads.add_blocked_time(seconds)
+        self._thread_pool.add_loop_blocked_time(seconds)
 
-    def start(
+    def start_job(
         self,
         function: Callable[[], T],
-        done: Callable[[Job[T]], None],
+        done: Callable[[ThreadJob[T]], None],
         watch: Callable[[], None] | None = None,
         *,
         wait: bool = False,
@@ -59,25 +59,27 @@ class DatabaseWorkers:
             function: The work.
             done: Gets the finished job.
             watch: Called every few milliseconds while the job runs.
-            wait: Block the loop briefly. If the job ends in that time, `done` is called before `start` returns. That
-                is cheaper than a wake-up through the loop, and the two threads do not compete for the GIL.
+            wait: Block the loop briefly. If the job ends in that time, `done` is called before `start_job` returns.
+                That is cheaper than a wake-up through the loop, and the two threads do not compete for the GIL.
         """
         if self._is_stopped:
-            raise Unreachable("the database is closing", f"the SQLite threads of {self._name!r} have stopped")
+            raise Unreachable(
+                "the database is closing", f"the SQLite threads of {self._database_name!r} have stopped"
+            )
         self.resources.idle_detector.record_activity(self._on_idle)
-        self._threads.start(self._tenant, Job(function, done, watch), wait)
+        self._thread_pool.start_job(self._thread_pool_tenant, ThreadJob(function, done, watch), wait)
 
-    def run_inline(self, function: Callable[[], T], done: Callable[[Job[T]], None]) -> None:
+    def run_on_event_loop(self, function: Callable[[], T], done: Callable[[ThreadJob[T]], None]) -> None:
         """Run `function` on the event loop, then call `done`. The function must be certain to be short."""
-        job, began = Job(function, done, None), boottime()
+        job, began = ThreadJob(function, done, None), boottime()
         job.run()
-        self._threads.add_blocked_time(boottime() - began)
+        self._thread_pool.add_loop_blocked_time(boottime() - began)
         done(job)
 
     def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Run `function` on a thread and return a future of its result."""
         future: asyncio.Future[T] = self._loop.create_future()
-        self.start(function, lambda job: resolve(future, job))
+        self.start_job(function, lambda job: resolve_future_from_job(future, job))
         return future
 
     def add_idle_callback(self, callback: Callable[[], None]) -> None:
@@ -89,36 +91,36 @@ class DatabaseWorkers:
         if not self._is_stopped:
             self.resources.idle_detector.record_activity(self._on_idle)
 
-    def mark_stuck(self) -> None:
+    def mark_job_stuck(self) -> None:
         """Record that a job cannot be interrupted, so that the thread pool checks the running jobs less often."""
-        self._tenant.is_stuck = True
+        self._thread_pool_tenant.has_stuck_job = True
 
     async def stop(self) -> None:
         """Reject new jobs, and wait for the queued and running jobs to end. Safe to repeat.
 
         Raises:
-            Unreachable: A job is still running after `Resources.stop_seconds`.
+            Unreachable: A job is still running after `SqlResources.stop_timeout_seconds`.
         """
-        seconds = self.resources.stop_seconds
+        seconds = self.resources.stop_timeout_seconds
         self._is_stopped, deadline = True, boottime() + seconds
-        self.resources.idle_detector.forget(self._on_idle)
-        await wait_until(lambda: not self._tenant.jobs or boottime() > deadline)
-        if self._tenant.jobs:
-            reason = f"a SQLite thread of {self._name!r} did not stop within {seconds:g} s"
+        self.resources.idle_detector.unregister(self._on_idle)
+        await wait_until(lambda: not self._thread_pool_tenant.unfinished_job_count or boottime() > deadline)
+        if self._thread_pool_tenant.unfinished_job_count:
+            reason = f"a SQLite thread of {self._database_name!r} did not stop within {seconds:g} s"
             raise Unreachable("cannot close the database", reason)
 
     def _on_idle(self) -> None:
-        if self._tenant.jobs:
+        if self._thread_pool_tenant.unfinished_job_count:
             self.record_activity()
             return
         try:
             for callback in self._idle_callbacks:
                 callback()
         except Exception as error:  # noqa: BLE001 - the loop would only log it
-            self._tenant.crash(error)
+            self._thread_pool_tenant.on_callback_error(error)
 
 
-def resolve(future: asyncio.Future[T], job: Job[T]) -> None:
+def resolve_future_from_job(future: asyncio.Future[T], job: ThreadJob[T]) -> None:
     """Give the job's result or exception to a future, unless the future was cancelled."""
     if future.done():
         return
@@ -151,13 +153,13 @@ class JobQueue:
             function, future = self._jobs[0]
             if not future.cancelled():
                 try:
-                    self._workers.start(function, self._done)
+                    self._workers.start_job(function, self._on_job_done)
                 except Unreachable as error:
                     future.set_exception(error)
                 else:
                     return
             self._jobs.popleft()
 
-    def _done(self, job: Job[Any]) -> None:
-        resolve(self._jobs.popleft()[1], job)
+    def _on_job_done(self, job: ThreadJob[Any]) -> None:
+        resolve_future_from_job(self._jobs.popleft()[1], job)
         self._start_next()

@@ -13,36 +13,40 @@ class IdleTimer:
     """Measures the time since an actor last had work.
 
     Attributes:
-        queries: The queries in progress with their arrival times, keyed by `id()`.
-        holds: Callbacks that return whether an import, export or cursor is open, which keeps the actor busy.
+        queries_in_progress: The queries in progress with their arrival times, keyed by `id()`.
+        busy_checks: Callbacks that return whether an import, export or cursor is open, which keeps the actor busy.
     """
 
     def __init__(self, clock: Callable[[], float] = boottime) -> None:
-        self._clock, self._last, self._busy = clock, clock(), 0
-        self.queries: dict[int, tuple[Query, float]] = {}
-        self.holds: list[Callable[[], bool]] = []
+        self._clock, self._last_active_at, self._operations_in_progress = clock, clock(), 0
+        self.queries_in_progress: dict[int, tuple[Query, float]] = {}
+        self.busy_checks: list[Callable[[], bool]] = []
 
     @property
-    def seconds(self) -> float:
+    def idle_seconds(self) -> float:
         """The idle time, which is 0.0 while work is in progress."""
-        return 0.0 if self._busy or any(hold() for hold in self.holds) else self._clock() - self._last
+        return (
+            0.0
+            if self._operations_in_progress or any(hold() for hold in self.busy_checks)
+            else self._clock() - self._last_active_at
+        )
 
-    def end(self) -> None:
+    def reset(self) -> None:
         """Reset the idle time to zero."""
-        self._last = self._clock()
+        self._last_active_at = self._clock()
 
     @contextlib.contextmanager
-    def ended(self, query: Query) -> Generator[None]:
+    def track_query(self, query: Query) -> Generator[None]:
         """Count the actor as busy with the query until the block exits."""
-        self.add(1)
-        self.queries[id(query)] = query, self._clock()
+        self.add_operations(1)
+        self.queries_in_progress[id(query)] = query, self._clock()
         try:
             yield
         finally:
-            self.queries.pop(id(query), None)  # A nested block may have removed it.
-            self.add(-1)
+            self.queries_in_progress.pop(id(query), None)  # A nested block may have removed it.
+            self.add_operations(-1)
 
-    def add(self, count: int) -> None:
+    def add_operations(self, count: int) -> None:
         """Add `count` to the number of operations in progress, and reset the idle time. `count` may be negative."""
-        self._busy += count
-        self._last = self._clock()
+        self._operations_in_progress += count
+        self._last_active_at = self._clock()

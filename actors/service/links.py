@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.stream.codec import Payload
-from raylite.actors.stream.connection import Connection, Handler, OnReply
+from raylite.actors.stream.connection import Connection, ReplyCallback, RequestHandler
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error
 
@@ -17,7 +17,7 @@ RECONNECT_BACKOFF = Backoff(0.05, 1.0)
 """Delays between a link's attempts to connect."""
 
 
-class ActorLink:
+class ReconnectingActorLink:
     """A connection to one actor, which is dialled again whenever it closes.
 
     `on_up` is called with each new connection, and `on_down` when that has closed. `handler` serves the other side's
@@ -27,20 +27,25 @@ class ActorLink:
 
     def __init__(
         self,
-        service: Service,
+        service: ActorService,
         actor: str,
         *,
         on_up: Callable[[Connection], None],
         on_down: Callable[[], None],
-        handler: Handler,
+        handler: RequestHandler,
         on_demand: bool = False,
         backoff: Backoff | None = None,
     ) -> None:
         self._backoff = backoff
         self._connect_requested_event = asyncio.Event() if on_demand else None
-        self.actor = actor
+        self.remote_actor_name = actor
         self.connection: Connection | None = None
-        self._service, self._on_up, self._on_down, self._handler = service, on_up, on_down, handler
+        self._local_service, self._on_connected, self._on_disconnected, self._request_handler = (
+            service,
+            on_up,
+            on_down,
+            handler,
+        )
         self._task = service.spawn(self._run())
 
     def request_connection(self) -> None:
@@ -50,10 +55,10 @@ class ActorLink:
         ):
             self._connect_requested_event.set()
 
-    def post(self, message: Payload, on_reply: OnReply) -> None:
+    def post_request(self, message: Payload, on_reply: ReplyCallback) -> None:
         """Send a request without waiting for its response. If there is no connection, drop the request silently."""
         if self.connection is not None:
-            self.connection.post(message, on_reply)
+            self.connection.send_with_callback(message, on_reply)
 
     def close(self) -> None:
         """Close the connection and stop dialling."""
@@ -65,31 +70,35 @@ class ActorLink:
         failures = 0
         while True:
             try:
-                self.connection = await self._service.dial(self.actor, self._handler)
+                self.connection = await self._local_service.dial(
+                    self.remote_actor_name, self._request_handler
+                )
             except (Error, TimeoutError, OSError):  # another system may listen at the address by now
-                await self._pause(failures)
+                await self._pause_before_reconnect(failures)
                 failures += 1
                 continue
             since = boottime()
             if self._connect_requested_event is not None:
                 self._connect_requested_event.clear()
-            self._on_up(self.connection)
+            self._on_connected(self.connection)
             try:
-                await self.connection.closed
+                await self.connection.close_reason_future
             finally:
                 self.connection.close()  # a service that stops need not end its process
             self.connection = None
-            self._on_down()
+            self._on_disconnected()
             # An actor that closes so soon is running but not ready, and would reject an immediate retry too.
-            if boottime() - since < RECONNECT_BACKOFF.max_seconds:
-                await self._pause(failures if self._backoff else 0)
+            if boottime() - since < RECONNECT_BACKOFF.max_delay_seconds:
+                await self._pause_before_reconnect(failures if self._backoff else 0)
                 failures = failures + 1 if self._backoff else 0
             else:
                 failures = 0
                 await self._wait_for_connect_request()
 
-    async def _pause(self, failures: int) -> None:
-        await asyncio.sleep((self._backoff or RECONNECT_BACKOFF).delay(failures, machine.here.random()))
+    async def _pause_before_reconnect(self, failures: int) -> None:
+        await asyncio.sleep(
+            (self._backoff or RECONNECT_BACKOFF).delay_seconds(failures, machine.current_machine.random())
+        )
         await self._wait_for_connect_request()
 
     async def _wait_for_connect_request(self) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raylite.actors.service.responses import QueryResponder
-from raylite.policies.metrics import HOST_DATABASE_LABEL
+from raylite.policies.metrics import DATABASE_LABEL_OF_HOST_METRICS
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import database_of
+from raylite.policies.system import database_of_actor
 
 Metric = tuple[str, float, dict[str, str]]
 """One sample of a metric: its name, value and tags. A metric always has the same tag names."""
@@ -29,7 +29,10 @@ def actor_metrics(status: ActorStatus, responder: QueryResponder) -> Iterator[Me
         yield "raylite_host_capacity", status.capacity, tags
     elif status.role not in ("primary", "replica"):
         return
-    tags = {**tags, "database": HOST_DATABASE_LABEL if is_host else database_of(status.actor)}
+    tags = {
+        **tags,
+        "database": DATABASE_LABEL_OF_HOST_METRICS if is_host else database_of_actor(status.actor),
+    }
     yield "raylite_wal_bytes", status.wal_bytes, tags
     yield "raylite_queries_under_way", status.under_way, tags
     if status.needed and not is_host:

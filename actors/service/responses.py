@@ -16,14 +16,18 @@ from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, PartlyApplied
 from raylite.policies.lru import SqlCache
-from raylite.policies.query import Answer, Failure, Query, to_failure
-from raylite.policies.read_counts import FIRST_BUCKET_EXPONENT, OVERFLOW_STATEMENTS_KEY, ReadCounts
+from raylite.policies.query import Answer, Failure, Query, error_to_failure
+from raylite.policies.read_counts import (
+    FIRST_LATENCY_BUCKET_EXPONENT,
+    OVERFLOW_STATEMENTS_KEY,
+    InProcessReadCounts,
+)
 from raylite.policies.sql.fingerprints import without_literals
 from raylite.policies.status import StatementTotals, Work
 
-_LATENCY_BUCKET_EXPONENTS: Final = range(FIRST_BUCKET_EXPONENT, 7)
+_LATENCY_BUCKET_EXPONENTS: Final = range(FIRST_LATENCY_BUCKET_EXPONENT, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""
-HOSTED_STATS_STATEMENTS: Final = 64
+MAX_TRACKED_STATEMENTS_WHEN_HOSTED: Final = 64
 """The number of SQL statements whose statistics a hosted database keeps.
 
 It is small, because a host has up to 2,000 databases.
@@ -34,25 +38,25 @@ class QueryResponder:
     """Builds the responses of a primary or replica, and keeps statistics of them.
 
     Attributes:
-        work: The totals of all queries.
+        query_totals: The totals of all queries.
         statement_totals: Statistics of the most time-consuming statements, keyed by their SQL without literals.
     """
 
     def __init__(self, actor: str, region: str, *, primary: bool) -> None:
-        self._actor, self._region, self._primary = actor, region, primary
-        self.work = Work()
+        self._actor, self._region, self._is_primary = actor, region, primary
+        self.query_totals = Work()
         self._latency_histogram: Counter[int] = Counter()
         self.statement_totals: dict[str, StatementTotals] = {}
         self._totals_by_sql: SqlCache[StatementTotals] = SqlCache(limits.SQL_CACHE_ENTRIES)
-        self._max_tracked_statements = limits.STATS_STATEMENTS
+        self._max_tracked_statements = limits.MAX_STATEMENTS_IN_STATS
         self._host_responder: QueryResponder | None = None
 
-    def join_host(self, host: QueryResponder) -> None:
+    def share_totals_with_host(self, host: QueryResponder) -> None:
         """Count all further queries in the host's totals too, and keep statistics of fewer statements."""
-        self._host_responder, self._max_tracked_statements = host, HOSTED_STATS_STATEMENTS
-        self._totals_by_sql = SqlCache(HOSTED_STATS_STATEMENTS)
+        self._host_responder, self._max_tracked_statements = host, MAX_TRACKED_STATEMENTS_WHEN_HOSTED
+        self._totals_by_sql = SqlCache(MAX_TRACKED_STATEMENTS_WHEN_HOSTED)
 
-    def answer(
+    def build_response(
         self, query: Query, execution: QueryOutcome, mark: Bookmark, began: float, ran: float | None = None
     ) -> Answer | Failure:
         """Record an executed query and return its response.
@@ -62,19 +66,20 @@ class QueryResponder:
         if query.trace:
             sql_ms = sum(one.meta.duration_ms for one in execution.results)
             tracing.record_server_spans(query, self._actor, began, boottime() if ran is None else ran, sql_ms)
-        work, host = self.work, self._host_responder
+        work, host = self.query_totals, self._host_responder
         texts = chain(query.statements, cycle(query.statements[-1:]))  # A script has many results.
         for statement, result in zip(texts, execution.results, strict=False):
             meta, tally = (
                 result.meta,
-                self._totals_by_sql.get(statement.sql) or self._find_or_create_totals(statement.sql),
+                self._totals_by_sql.get(statement.sql)
+                or self._find_or_create_statement_totals(statement.sql),
             )
             read, written = meta.rows_read or 0, meta.rows_written or 0
             work.rows_read += read
             work.rows_written += written
             if host is not None:
-                host.work.rows_read += read
-                host.work.rows_written += written
+                host.query_totals.rows_read += read
+                host.query_totals.rows_written += written
             tally.runs += 1
             tally.ms += meta.duration_ms
             tally.slowest_ms = max(tally.slowest_ms, meta.duration_ms)
@@ -82,7 +87,7 @@ class QueryResponder:
             tally.rows_written += written
             tally.returned += len(result.rows)
         if execution.error is not None:
-            return self.fail(execution.error, str(mark))
+            return self.build_failure_response(execution.error, str(mark))
         now = boottime()
         seconds = max(now - began, 1e-6)
         quorum_seconds = now - ran if execution.wrote and ran is not None else None
@@ -94,40 +99,42 @@ class QueryResponder:
             str(mark),
             self._actor,
             self._region,
-            self._primary,
+            self._is_primary,
             execution.wrote,
-            execution.cursor,
+            execution.cursor_id,
         )
 
-    def count_reads(self, counts: ReadCounts) -> None:
+    def count_in_process_reads(self, counts: InProcessReadCounts) -> None:
         """Record reads that a client ran in its own process. Their latency is the time that SQLite took."""
-        self.work.queries += counts.queries
-        self._latency_histogram.update(counts.slow)
-        self._latency_histogram[FIRST_BUCKET_EXPONENT] += counts.queries - sum(counts.slow.values())
-        for sql, reads in counts.statements.items():
-            self.work.rows_read += reads.rows_read
-            self.work.seconds += reads.ms / 1000
+        self.query_totals.queries += counts.queries
+        self._latency_histogram.update(counts.slow_queries_by_bucket)
+        self._latency_histogram[FIRST_LATENCY_BUCKET_EXPONENT] += counts.queries - sum(
+            counts.slow_queries_by_bucket.values()
+        )
+        for sql, reads in counts.totals_by_sql.items():
+            self.query_totals.rows_read += reads.rows_read
+            self.query_totals.seconds += reads.ms / 1000
             if sql != OVERFLOW_STATEMENTS_KEY:
-                tally = self._totals_by_sql.get(sql) or self._find_or_create_totals(sql)
+                tally = self._totals_by_sql.get(sql) or self._find_or_create_statement_totals(sql)
                 tally.runs += reads.runs
                 tally.ms += reads.ms
                 tally.slowest_ms = max(tally.slowest_ms, reads.slowest_ms)
                 tally.rows_read += reads.rows_read
                 tally.returned += reads.returned
 
-    def count_later_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
+    def count_cursor_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
         """Add to a statement's statistics the rows and the time that its cursor used after the first batch of rows."""
-        tally = self._totals_by_sql.get(sql) or self._find_or_create_totals(sql)
+        tally = self._totals_by_sql.get(sql) or self._find_or_create_statement_totals(sql)
         tally.ms += duration_ms
         tally.slowest_ms = max(tally.slowest_ms, duration_ms)
         tally.returned += returned
         tally.rows_read += rows_read
-        self.work.rows_read += rows_read
+        self.query_totals.rows_read += rows_read
         if self._host_responder is not None:
-            self._host_responder.work.rows_read += rows_read
+            self._host_responder.query_totals.rows_read += rows_read
 
     def _count_success(self, seconds: float, quorum_seconds: float | None) -> None:
-        work = self.work
+        work = self.query_totals
         if quorum_seconds is not None:
             work.writes += 1
             work.quorum_seconds += quorum_seconds
@@ -135,9 +142,9 @@ class QueryResponder:
         work.queries += 1
         work.seconds += seconds
 
-    def _find_or_create_totals(self, sql: str) -> StatementTotals:
+    def _find_or_create_statement_totals(self, sql: str) -> StatementTotals:
         """Find or create the statistics of a SQL statement that is not cached."""
-        text = without_literals(sql.strip()[: limits.STATS_SQL_CHARACTERS])
+        text = without_literals(sql.strip()[: limits.MAX_SQL_CHARACTERS_IN_STATS])
         if text not in self.statement_totals and len(self.statement_totals) >= self._max_tracked_statements:
             longest = nlargest(
                 self._max_tracked_statements // 2, self.statement_totals.items(), lambda one: one[1].ms
@@ -145,29 +152,29 @@ class QueryResponder:
             self.statement_totals = dict(longest)
             self._totals_by_sql.clear()
         tally = self.statement_totals.setdefault(text, StatementTotals())
-        if self._host_responder is None or len(sql) <= limits.STATS_SQL_CHARACTERS:
+        if self._host_responder is None or len(sql) <= limits.MAX_SQL_CHARACTERS_IN_STATS:
             self._totals_by_sql.put(sql, tally)
         return tally
 
-    def fail(self, error: Error, mark: str = "") -> Failure:
+    def build_failure_response(self, error: Error, mark: str = "") -> Failure:
         """Record a failed or rejected query and return its response."""
         self._count_failure(error)
         if self._host_responder is not None:
             self._host_responder._count_failure(error)
-        return to_failure(error, mark)
+        return error_to_failure(error, mark)
 
     def _count_failure(self, error: Error) -> None:
         if isinstance(error, Invalid | PartlyApplied):
-            self.work.queries += 1
-            self.work.errors += 1
+            self.query_totals.queries += 1
+            self.query_totals.errors += 1
         else:
-            self.work.refused += 1
+            self.query_totals.refused += 1
 
     def metrics(self) -> Iterator[tuple[str, float, str]]:
         """Yield each metric's name, value and histogram bucket bound, which is empty for other metrics."""
         for name in ("queries", "errors", "refused", "rows_read", "rows_written", "writes", "quorum_seconds"):
-            yield f"raylite_{name}_total", getattr(self.work, name), ""
-        yield "raylite_query_seconds_sum", self.work.seconds, ""
+            yield f"raylite_{name}_total", getattr(self.query_totals, name), ""
+        yield "raylite_query_seconds_sum", self.query_totals.seconds, ""
         yield "raylite_query_seconds_count", self._latency_histogram.total(), ""
         for bound in _LATENCY_BUCKET_EXPONENTS:
             shorter = sum(count for exponent, count in self._latency_histogram.items() if exponent <= bound)

@@ -32,58 +32,58 @@ class PragmaUse(enum.Enum):
         EFFECT: It changes the database, although SQLite reports it as read-only.
     """
 
-    READ = enum.auto()
-    SHOW = enum.auto()
-    SETTING = enum.auto()
-    STORE = enum.auto()
-    EFFECT = enum.auto()
+    READ_ONLY = enum.auto()
+    WITHOUT_ARGUMENT = enum.auto()
+    QUERY_SETTING = enum.auto()
+    HEADER_FIELD = enum.auto()
+    HIDDEN_WRITE = enum.auto()
 
 
 ALLOWED_PRAGMAS: Final[dict[str, PragmaUse]] = {
-    "table_info": PragmaUse.READ,
-    "table_xinfo": PragmaUse.READ,
-    "table_list": PragmaUse.READ,
-    "index_list": PragmaUse.READ,
-    "index_info": PragmaUse.READ,
-    "index_xinfo": PragmaUse.READ,
-    "foreign_key_list": PragmaUse.READ,
-    "foreign_key_check": PragmaUse.READ,
-    "quick_check": PragmaUse.READ,
-    "integrity_check": PragmaUse.READ,
-    "analysis_limit": PragmaUse.SHOW,
-    "auto_vacuum": PragmaUse.SHOW,
-    "automatic_index": PragmaUse.SHOW,
-    "collation_list": PragmaUse.SHOW,
-    "compile_options": PragmaUse.SHOW,
-    "data_version": PragmaUse.SHOW,
-    "encoding": PragmaUse.SHOW,
-    "freelist_count": PragmaUse.SHOW,
-    "function_list": PragmaUse.SHOW,
-    "max_page_count": PragmaUse.SHOW,
-    "module_list": PragmaUse.SHOW,
-    "page_count": PragmaUse.SHOW,
-    "page_size": PragmaUse.SHOW,
-    "pragma_list": PragmaUse.SHOW,
-    "query_only": PragmaUse.SHOW,
-    "schema_version": PragmaUse.SHOW,
-    "secure_delete": PragmaUse.SHOW,
-    "trusted_schema": PragmaUse.SHOW,
-    "defer_foreign_keys": PragmaUse.SETTING,
-    "foreign_keys": PragmaUse.SETTING,
-    "ignore_check_constraints": PragmaUse.SETTING,
-    "legacy_alter_table": PragmaUse.SETTING,
-    "recursive_triggers": PragmaUse.SETTING,
-    "reverse_unordered_selects": PragmaUse.SETTING,
-    "application_id": PragmaUse.STORE,
-    "user_version": PragmaUse.STORE,
-    "optimize": PragmaUse.EFFECT,
+    "table_info": PragmaUse.READ_ONLY,
+    "table_xinfo": PragmaUse.READ_ONLY,
+    "table_list": PragmaUse.READ_ONLY,
+    "index_list": PragmaUse.READ_ONLY,
+    "index_info": PragmaUse.READ_ONLY,
+    "index_xinfo": PragmaUse.READ_ONLY,
+    "foreign_key_list": PragmaUse.READ_ONLY,
+    "foreign_key_check": PragmaUse.READ_ONLY,
+    "quick_check": PragmaUse.READ_ONLY,
+    "integrity_check": PragmaUse.READ_ONLY,
+    "analysis_limit": PragmaUse.WITHOUT_ARGUMENT,
+    "auto_vacuum": PragmaUse.WITHOUT_ARGUMENT,
+    "automatic_index": PragmaUse.WITHOUT_ARGUMENT,
+    "collation_list": PragmaUse.WITHOUT_ARGUMENT,
+    "compile_options": PragmaUse.WITHOUT_ARGUMENT,
+    "data_version": PragmaUse.WITHOUT_ARGUMENT,
+    "encoding": PragmaUse.WITHOUT_ARGUMENT,
+    "freelist_count": PragmaUse.WITHOUT_ARGUMENT,
+    "function_list": PragmaUse.WITHOUT_ARGUMENT,
+    "max_page_count": PragmaUse.WITHOUT_ARGUMENT,
+    "module_list": PragmaUse.WITHOUT_ARGUMENT,
+    "page_count": PragmaUse.WITHOUT_ARGUMENT,
+    "page_size": PragmaUse.WITHOUT_ARGUMENT,
+    "pragma_list": PragmaUse.WITHOUT_ARGUMENT,
+    "query_only": PragmaUse.WITHOUT_ARGUMENT,
+    "schema_version": PragmaUse.WITHOUT_ARGUMENT,
+    "secure_delete": PragmaUse.WITHOUT_ARGUMENT,
+    "trusted_schema": PragmaUse.WITHOUT_ARGUMENT,
+    "defer_foreign_keys": PragmaUse.QUERY_SETTING,
+    "foreign_keys": PragmaUse.QUERY_SETTING,
+    "ignore_check_constraints": PragmaUse.QUERY_SETTING,
+    "legacy_alter_table": PragmaUse.QUERY_SETTING,
+    "recursive_triggers": PragmaUse.QUERY_SETTING,
+    "reverse_unordered_selects": PragmaUse.QUERY_SETTING,
+    "application_id": PragmaUse.HEADER_FIELD,
+    "user_version": PragmaUse.HEADER_FIELD,
+    "optimize": PragmaUse.HIDDEN_WRITE,
 }
 """The allowed PRAGMAs. All others are rejected."""
 
 RESET_SETTINGS_STATEMENTS: Final[tuple[str, ...]] = tuple(
     f"PRAGMA {name}={'ON' if name == 'foreign_keys' else 'OFF'}"
     for name, use in ALLOWED_PRAGMAS.items()
-    if use is PragmaUse.SETTING
+    if use is PragmaUse.QUERY_SETTING
 )
 """The statements that restore the default of every PRAGMA that is a `SETTING`."""
 
@@ -98,12 +98,16 @@ USE_SAVEPOINT_ADVICE: Final = (
     "Savepoints work only inside an open transaction, and not within a batch or script. "
     "In Python, use `transaction()`, or use `batch()` if the statements only need to commit together."
 )
-_ONE_DATABASE_ADVICE: Final = "A query can access only its own database. Connect to each database separately."
-_NO_FILES_ADVICE: Final = "SQL cannot load code or access files on the server."
+_ATTACH_REFUSED_ADVICE: Final = (
+    "A query can access only its own database. Connect to each database separately."
+)
+_NO_FILE_ACCESS_ADVICE: Final = "SQL cannot load code or access files on the server."
 _EXPORT_ADVICE: Final = "To copy the database to a file, use `export()` in Python or `raylite export`."
 _D1_ADVICE: Final = "The HTTP API accepts only the SQL that Cloudflare D1 accepts."
-_FEED_ADVICE: Final = "raylite maintains this table. To trim the change feed, use `set_change_retention()`."
-_TEMPORARY_ADVICE: Final = "Use an ordinary table or a WITH clause instead."
+_FEED_TABLE_ADVICE: Final = (
+    "raylite maintains this table. To trim the change feed, use `set_change_retention()`."
+)
+_TEMP_OBJECT_ADVICE: Final = "Use an ordinary table or a WITH clause instead."
 
 _ALWAYS_ALLOWED_ACTIONS: Final = frozenset(
     {apsw.SQLITE_READ, apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE}
@@ -117,19 +121,19 @@ _SCHEMA_ACTIONS: Final = frozenset(
         apsw.SQLITE_REINDEX,
     }
 )  # fmt: skip
-_TEMPORARY_ACTIONS: Final = frozenset(
+_TEMP_OBJECT_ACTIONS: Final = frozenset(
     {
         apsw.SQLITE_CREATE_TEMP_TABLE, apsw.SQLITE_CREATE_TEMP_INDEX, apsw.SQLITE_CREATE_TEMP_VIEW,
         apsw.SQLITE_CREATE_TEMP_TRIGGER, apsw.SQLITE_DROP_TEMP_TABLE, apsw.SQLITE_DROP_TEMP_INDEX,
         apsw.SQLITE_DROP_TEMP_VIEW, apsw.SQLITE_DROP_TEMP_TRIGGER,
     }
 )  # fmt: skip
-_OPTIMIZE_TABLE: Final = "pragma_optimize"
+_PRAGMA_OPTIMIZE_TABLE: Final = "pragma_optimize"
 """The table-valued form of `PRAGMA optimize`. It is the only one through which a SELECT could write."""
-_LIKE_PRAGMA: Final = "case_sensitive_like"
-_OFF_VALUES: Final = ("off", "0", "false", "no")
+_CASE_SENSITIVE_LIKE_PRAGMA: Final = "case_sensitive_like"
+_PRAGMA_OFF_VALUES: Final = ("off", "0", "false", "no")
 _FORBIDDEN_FUNCTIONS: Final = frozenset({"load_extension", "fts3_tokenizer", "readfile", "writefile", "edit"})
-_CACHEABLE_PREFIXES: Final = ("SE", "I", "U", "DE", "W", "REP")
+_CACHEABLE_SQL_PREFIXES: Final = ("SE", "I", "U", "DE", "W", "REP")
 _SPACE_OR_COMMENT: Final = r"(?:[\s;\ufeff]|--[^\n]*\n|/\*(?>(?:[^*]|\*(?!/))*)\*/)"
 """A regular expression for one space, semicolon or SQL comment.
 
@@ -146,7 +150,7 @@ _TRIGGER_DDL_PATTERN: Final = re.compile(
 
 def is_cacheable(sql: str) -> bool:
     """Return whether APSW may cache the statement, judging by its first letters: SELECT, WITH and row changes."""
-    return sql[:64].lstrip()[:3].upper().startswith(_CACHEABLE_PREFIXES)
+    return sql[:64].lstrip()[:3].upper().startswith(_CACHEABLE_SQL_PREFIXES)
 
 
 def is_vacuum(sql: str) -> bool:
@@ -176,30 +180,30 @@ class Authorizer:
         allows_vacuum: Whether a VACUUM is running, which attaches a nameless file of its own.
         applies_d1_rules: Whether D1's rules apply in addition.
         was_called: Whether SQLite has compiled anything since this flag was cleared.
-        saw_pragma_setting, saw_schema_change, saw_side_effect: Whether that included a `SETTING` with a value, a schema
-            statement or an `EFFECT`.
-        foreign_keys_value: The value of the last `PRAGMA foreign_keys` that was compiled.
-        refusal: The reason why the last rejected action was rejected.
+        saw_pragma_setting, saw_schema_change, saw_writing_pragma: Whether that included a `SETTING` with a value, a
+            schema statement or an `EFFECT`.
+        foreign_keys_pragma_value: The value of the last `PRAGMA foreign_keys` that was compiled.
+        last_refusal_error: The reason why the last rejected action was rejected.
     """
 
     __slots__ = (
         "allows_savepoints",
         "allows_vacuum",
         "applies_d1_rules",
-        "foreign_keys_value",
+        "foreign_keys_pragma_value",
         "is_bypassed",
-        "refusal",
+        "last_refusal_error",
         "saw_pragma_setting",
         "saw_schema_change",
-        "saw_side_effect",
+        "saw_writing_pragma",
         "was_called",
     )
 
     def __init__(self) -> None:
         self.is_bypassed = self.allows_vacuum = self.allows_savepoints = self.applies_d1_rules = False
-        self.was_called = self.saw_pragma_setting = self.saw_schema_change = self.saw_side_effect = False
-        self.foreign_keys_value: str | None = None
-        self.refusal: NotAllowed | None = None
+        self.was_called = self.saw_pragma_setting = self.saw_schema_change = self.saw_writing_pragma = False
+        self.foreign_keys_pragma_value: str | None = None
+        self.last_refusal_error: NotAllowed | None = None
 
     def __call__(
         self, action: int, first: str | None, second: str | None, database: str | None, _trigger: str | None
@@ -213,38 +217,44 @@ class Authorizer:
             and first.lower().startswith(feed.FEED_TABLE_PREFIX)
             and (refusal := self._check_feed_table(action, first))
         ):
-            self.refusal = refusal
+            self.last_refusal_error = refusal
             return apsw.SQLITE_DENY
-        if action in _ALWAYS_ALLOWED_ACTIONS and not (first and first.lower() == _OPTIMIZE_TABLE):
+        if action in _ALWAYS_ALLOWED_ACTIONS and not (first and first.lower() == _PRAGMA_OPTIMIZE_TABLE):
             return apsw.SQLITE_OK
-        if action == apsw.SQLITE_PRAGMA and (first or "").lower() == _LIKE_PRAGMA:
+        if action == apsw.SQLITE_PRAGMA and (first or "").lower() == _CASE_SENSITIVE_LIKE_PRAGMA:
             return self._check_like_pragma((second or "off").lower())
         self.saw_schema_change = self.saw_schema_change or action in _SCHEMA_ACTIONS
         if self.applies_d1_rules and action == apsw.SQLITE_FUNCTION:
             # No refusal is recorded, because SQLite's own error names the function and its offset.
             return apsw.SQLITE_OK if d1_rules.allows_function(second or "") else apsw.SQLITE_DENY
-        refusal = self._check(action, first or "", second, database)
+        refusal = self._check_action(action, first or "", second, database)
         if refusal is None and self.applies_d1_rules:
             refusal = _check_d1_rules(action, first or "", second)
         if refusal is None:
             return apsw.SQLITE_OK
-        self.refusal = refusal
+        self.last_refusal_error = refusal
         return apsw.SQLITE_DENY
 
-    def _check(self, action: int, first: str, second: str | None, database: str | None) -> NotAllowed | None:
-        if action in _TEMPORARY_ACTIONS or (
+    def _check_action(
+        self, action: int, first: str, second: str | None, database: str | None
+    ) -> NotAllowed | None:
+        if action in _TEMP_OBJECT_ACTIONS or (
             database == "temp" and (action in _SCHEMA_ACTIONS or action == apsw.SQLITE_INSERT)
         ):
-            return NotAllowed("a temporary table, index, view or trigger", _TEMPORARY_ADVICE)
+            return NotAllowed("a temporary table, index, view or trigger", _TEMP_OBJECT_ADVICE)
         if action == apsw.SQLITE_FUNCTION:
             name = (second or "").lower()
             return (
-                NotAllowed(f"the function {name}", _NO_FILES_ADVICE) if name in _FORBIDDEN_FUNCTIONS else None
+                NotAllowed(f"the function {name}", _NO_FILE_ACCESS_ADVICE)
+                if name in _FORBIDDEN_FUNCTIONS
+                else None
             )
         if action == apsw.SQLITE_CREATE_VTABLE and (second or "").lower() == "vec1":
             return NotAllowed("creating a vec1 table", USE_VECTOR_API_ADVICE)
-        if first.lower() == _OPTIMIZE_TABLE:
-            return NotAllowed(f"querying the table {_OPTIMIZE_TABLE}", "Run `PRAGMA optimize` instead.")
+        if first.lower() == _PRAGMA_OPTIMIZE_TABLE:
+            return NotAllowed(
+                f"querying the table {_PRAGMA_OPTIMIZE_TABLE}", "Run `PRAGMA optimize` instead."
+            )
         if action == apsw.SQLITE_PRAGMA:
             return self._check_pragma(first.lower(), second, database)
         if action in {apsw.SQLITE_TRANSACTION, apsw.SQLITE_SAVEPOINT}:
@@ -262,7 +272,7 @@ class Authorizer:
         if self.allows_vacuum:
             return None
         if action in _WRITE_ACTIONS:
-            return NotAllowed(f"writing to the table {table}", _FEED_ADVICE)
+            return NotAllowed(f"writing to the table {table}", _FEED_TABLE_ADVICE)
         if action == apsw.SQLITE_READ and self.applies_d1_rules:
             return NotAllowed(
                 f"reading the table {table} over HTTP", "Use the change feed's endpoint instead."
@@ -275,27 +285,33 @@ class Authorizer:
         Any value makes SQLite replace its built-in LIKE, and with the replacement it reads no index that selects
         rows by LIKE.
         """
-        if value in _OFF_VALUES:
+        if value in _PRAGMA_OFF_VALUES:
             return apsw.SQLITE_IGNORE
-        self.refusal = NotAllowed(
-            f"PRAGMA {_LIKE_PRAGMA}", "For case-sensitive matching, use GLOB or instr()."
+        self.last_refusal_error = NotAllowed(
+            f"PRAGMA {_CASE_SENSITIVE_LIKE_PRAGMA}", "For case-sensitive matching, use GLOB or instr()."
         )
         return apsw.SQLITE_DENY
 
     def _check_attach(self, action: int, name: str) -> NotAllowed | None:
         if not self.allows_vacuum:
-            return NotAllowed("ATTACH" if action == apsw.SQLITE_ATTACH else "DETACH", _ONE_DATABASE_ADVICE)
+            return NotAllowed("ATTACH" if action == apsw.SQLITE_ATTACH else "DETACH", _ATTACH_REFUSED_ADVICE)
         return NotAllowed("VACUUM INTO", _EXPORT_ADVICE) if name else None
 
     def _check_pragma(self, name: str, value: str | None, database: str | None) -> NotAllowed | None:
         use = ALLOWED_PRAGMAS.get(name)
-        if use is None or database not in {None, "main"} or (use is PragmaUse.SHOW and value is not None):
+        if (
+            use is None
+            or database not in {None, "main"}
+            or (use is PragmaUse.WITHOUT_ARGUMENT and value is not None)
+        ):
             pragma = f"PRAGMA {name}" if value is None else f"PRAGMA {name}={value[:40]}"
             return NotAllowed(pragma, "See docs/guides/sql.md for the PRAGMAs that raylite supports.")
         if name == FOREIGN_KEYS:
-            self.foreign_keys_value = value
-        self.saw_pragma_setting = self.saw_pragma_setting or (use is PragmaUse.SETTING and value is not None)
-        self.saw_side_effect = self.saw_side_effect or use is PragmaUse.EFFECT
+            self.foreign_keys_pragma_value = value
+        self.saw_pragma_setting = self.saw_pragma_setting or (
+            use is PragmaUse.QUERY_SETTING and value is not None
+        )
+        self.saw_writing_pragma = self.saw_writing_pragma or use is PragmaUse.HIDDEN_WRITE
         return None
 
 
@@ -303,10 +319,10 @@ def _check_d1_rules(action: int, first: str, second: str | None) -> NotAllowed |
     if action == apsw.SQLITE_PRAGMA and not d1_rules.allows_pragma(first.lower(), second):
         pragma = first if second is None else f"{first}={second[:40]}"
         return NotAllowed(f"running PRAGMA {pragma} over HTTP", _D1_ADVICE)
-    if action == apsw.SQLITE_CREATE_VTABLE and not d1_rules.allows_module(second or ""):
+    if action == apsw.SQLITE_CREATE_VTABLE and not d1_rules.allows_virtual_table_module(second or ""):
         return NotAllowed(f"creating a virtual table with module {second!r} over HTTP", _D1_ADVICE)
     name = second if action == apsw.SQLITE_ALTER_TABLE else first
-    if action in _SCHEMA_ACTIONS and not d1_rules.allows_name(name or ""):
+    if action in _SCHEMA_ACTIONS and not d1_rules.allows_object_name(name or ""):
         return NotAllowed(f"using the reserved name {name!r} over HTTP", _D1_ADVICE)
     return None
 

@@ -21,7 +21,7 @@ from raylite.policies.errors import Interrupted, StorageFull
 from raylite.policies.query import Rows, Statement
 
 
-class BatchSink(Protocol):
+class ResultBatchSink(Protocol):
     """Receives a result that exceeds one batch. All methods run on the statement's thread, and may raise `Error`."""
 
     @property
@@ -29,7 +29,7 @@ class BatchSink(Protocol):
         """Whether `start` was called. If so, rows may have been sent, and the statement must not be run again."""
         ...
 
-    def check_space(self, size_bytes: int) -> None:
+    def check_free_space(self, size_bytes: int) -> None:
         """Raise unless a batch of this size can be stored. The error is `StorageFull` if the disk is too full."""
 
     def start(self, first: Rows) -> float | None:
@@ -41,7 +41,7 @@ class BatchSink(Protocol):
     def add(self, rows: list[Row], *, is_last: bool) -> None:
         """Store the next batch."""
 
-    def check(self) -> None:
+    def raise_if_closed(self) -> None:
         """Raise if the rows are no longer wanted."""
 
 
@@ -61,14 +61,16 @@ class ResultBatcher:
         trace: QueryTracer,
         size: DatabaseSize,
     ) -> None:
-        self._path, self._connection, self._authorizer = path, connection, authorizer
-        self._tracer, self._size = trace, size
-        self.sink: BatchSink | None = None
+        self._database_path, self._connection, self._authorizer = path, connection, authorizer
+        self._tracer, self._database_size = trace, size
+        self.sink: ResultBatchSink | None = None
 
-    def first_batch(self, statement: Statement, rows: Iterator[Row], run: StatementRun) -> Iterator[Row]:
+    def yield_first_batch(
+        self, statement: Statement, rows: Iterator[Row], run: StatementRun
+    ) -> Iterator[Row]:
         """Yield the rows of the first batch, then run the statement to its end.
 
-        See `QueryTracer.select_first_batch`.
+        See `QueryTracer.first_batch_filter`.
         """
         counted = self._tracer.result_limits
         max_rows, max_bytes = counted.batch_limits(statement.batch_bytes)
@@ -81,17 +83,17 @@ class ResultBatcher:
         later = chain((row,), rows)
         if self.sink is None:
             if self._tracer.has_time_budget:
-                self._tracer.slow_sql = run.compiled.sql
+                self._tracer.over_budget_sql = run.compiled_statement.sql
                 raise Interrupted("the query")
             yield from later
             return
         try:
-            self.sink.check_space(max_bytes)
+            self.sink.check_free_space(max_bytes)
         except StorageFull as full:
             yield from self._yield_rows_without_cursor(later, full)
         else:
             self._start_cursor(self.sink, statement, run)
-            self._add_batches(self.sink, later, max_rows, max_bytes)
+            self._send_batches_to_sink(self.sink, later, max_rows, max_bytes)
 
     def _yield_rows_without_cursor(self, rows: Iterator[Row], full: StorageFull) -> Iterator[Row]:
         """Yield all remaining rows into one response, because the disk is too full to store batches.
@@ -105,17 +107,21 @@ class ResultBatcher:
                 raise full from None
             raise
 
-    def _start_cursor(self, sink: BatchSink, statement: Statement, run: StatementRun) -> None:
+    def _start_cursor(self, sink: ResultBatchSink, statement: Statement, run: StatementRun) -> None:
         if self._authorizer.was_called:  # SQLite compiled the statement again, so the schema may have changed
-            run.compiled = msgspec.structs.replace(run.compiled, columns=self._read_column_names(statement))
-        first = StatementRun(run.compiled, run.started, 0)
-        first.rows, first.duration = run.rows, boottime() - run.started
-        seconds = sink.start(first.result(self._size.current_bytes()))
-        self._tracer.deadline.check_cursor_closed = sink.check
+            run.compiled_statement = msgspec.structs.replace(
+                run.compiled_statement, columns=self._read_column_names(statement)
+            )
+        first = StatementRun(run.compiled_statement, run.started_at, 0)
+        first.rows, first.duration_seconds = run.rows, boottime() - run.started_at
+        seconds = sink.start(first.result(self._database_size.current_bytes()))
+        self._tracer.deadline.check_cursor_closed = sink.raise_if_closed
         if seconds is not None:
             self._tracer.deadline.extend(seconds)
 
-    def _add_batches(self, sink: BatchSink, rows: Iterator[Row], max_rows: int, max_bytes: int) -> None:
+    def _send_batches_to_sink(
+        self, sink: ResultBatchSink, rows: Iterator[Row], max_rows: int, max_bytes: int
+    ) -> None:
         counted, batch = self._tracer.result_limits, list[Row]()
         add_row = counted.add_row
         counted.rows = counted.bytes = 0
@@ -130,7 +136,7 @@ class ResultBatcher:
         except apsw.InterruptError:
             raise
         except apsw.Error as error:  # a replica would forward SQLite's own error, but rows may have been sent
-            raise translate_error(error, self._path) from error
+            raise translate_error(error, self._database_path) from error
         sink.add(batch, is_last=True)
 
     def _read_column_names(self, statement: Statement) -> tuple[str, ...]:

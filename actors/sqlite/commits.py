@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 
 import apsw
 
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 
-CommitCallback = Callable[[int, Sequence[Execution]], None]
+CommitCallback = Callable[[int, Sequence[ExecutionResult]], None]
 """A callback that receives the WAL's frame count at a commit, and the committed queries' results if they are known."""
 
 
@@ -16,27 +16,27 @@ class CommitNotifier:
     """Records each commit in SQLite's WAL hook, which must not do any work, and later passes it to `on_commit`.
 
     Attributes:
-        is_holding_commit: Whether the running query's commit is held until `deliver_held_commit`. Such a query commits
-            at most once.
+        defers_delivery: Whether the running query's commit is held until `deliver_deferred_commit`. Such a query
+            commits at most once.
         is_delivery_incomplete: True while `on_commit` runs, and permanently if it raised.
-        on_frame_count: Called with each commit's frame count before `on_commit`.
-        begun: The number of commits that other connections may be able to see.
-        ended: How many of those were delivered or turned out to change nothing.
+        on_wal_frame_count: Called with each commit's frame count before `on_commit`.
+        started_commit_count: The number of commits that other connections may be able to see.
+        finished_commit_count: How many of those were delivered or turned out to change nothing.
     """
 
     def __init__(self, on_commit: CommitCallback | None) -> None:
         self.is_delivery_incomplete = False
-        self.begun = self.ended = 0
-        self.on_frame_count: Callable[[int], None] = lambda frames: None
+        self.started_commit_count = self.finished_commit_count = 0
+        self.on_wal_frame_count: Callable[[int], None] = lambda frames: None
         self._on_commit = on_commit
-        self._reported_frame_count: int | None = None
-        self._held: int | None = None
-        self.is_holding_commit = False
+        self._pending_commit_frame_count: int | None = None
+        self._deferred_commit_frame_count: int | None = None
+        self.defers_delivery = False
 
     @property
-    def lost(self) -> bool:
+    def has_undelivered_commit(self) -> bool:
         """Whether a commit never reached `on_commit`, so that no further query may run. Valid only between queries."""
-        return self.is_delivery_incomplete or self._held is not None
+        return self.is_delivery_incomplete or self._deferred_commit_frame_count is not None
 
     def on_commit_start(self) -> bool:
         """Count a commit that is starting.
@@ -44,41 +44,45 @@ class CommitNotifier:
         This is SQLite's commit hook. From now on, other connections may see the commit before it is passed to
         `on_commit`.
         """
-        self.begun += 1
+        self.started_commit_count += 1
         return False
 
     def on_wal_commit(self, _connection: apsw.Connection, _database: str, frames: int) -> int:
         """Record the WAL's frame count after a commit. This is SQLite's WAL hook."""
-        self._reported_frame_count = frames
+        self._pending_commit_frame_count = frames
         return apsw.SQLITE_OK
 
     def deliver_pending_commit(self) -> bool:
         """Pass the commit that the WAL hook reported to `on_commit`.
 
-        Return whether there was such a commit. If `is_holding_commit` is set, the commit is kept for
-        `deliver_held_commit` instead.
+        Return whether there was such a commit. If `defers_delivery` is set, the commit is kept for
+        `deliver_deferred_commit` instead.
         """
-        frames, self._reported_frame_count = self._reported_frame_count, None
+        frames, self._pending_commit_frame_count = self._pending_commit_frame_count, None
         if frames is None:
-            if self._held is None:
-                self.ended = self.begun
+            if self._deferred_commit_frame_count is None:
+                self.finished_commit_count = self.started_commit_count
             return False
-        self.on_frame_count(frames)
-        if self.is_holding_commit:
-            self._held = frames
+        self.on_wal_frame_count(frames)
+        if self.defers_delivery:
+            self._deferred_commit_frame_count = frames
         else:
-            self._deliver(frames, ())
-            self.ended = self.begun
+            self._deliver_commit(frames, ())
+            self.finished_commit_count = self.started_commit_count
         return True
 
-    def deliver_held_commit(self, done: Sequence[Execution]) -> None:
+    def deliver_deferred_commit(self, done: Sequence[ExecutionResult]) -> None:
         """Pass the deferred commit, if there is one, to `on_commit` together with the results of its queries."""
-        frames, self._held, self.is_holding_commit = self._held, None, False
+        frames, self._deferred_commit_frame_count, self.defers_delivery = (
+            self._deferred_commit_frame_count,
+            None,
+            False,
+        )
         if frames is not None:
-            self._deliver(frames, done)
-        self.ended = self.begun
+            self._deliver_commit(frames, done)
+        self.finished_commit_count = self.started_commit_count
 
-    def _deliver(self, frames: int, done: Sequence[Execution]) -> None:
+    def _deliver_commit(self, frames: int, done: Sequence[ExecutionResult]) -> None:
         if self._on_commit is not None:
             self.is_delivery_incomplete = True
             self._on_commit(frames, done)

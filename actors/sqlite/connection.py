@@ -39,7 +39,7 @@ def connect(
     connection.limit(apsw.SQLITE_LIMIT_LENGTH, limits.ROW_BYTES)
     connection.limit(apsw.SQLITE_LIMIT_VARIABLE_NUMBER, limits.PARAMETERS)
     connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)  # VACUUM's own
-    connection.set_busy_timeout(int(limits.SQLITE_BUSY_SECONDS * 1000) if waits_for_locks else 0)
+    connection.set_busy_timeout(int(limits.SQLITE_BUSY_TIMEOUT_SECONDS * 1000) if waits_for_locks else 0)
     return connection
 
 

@@ -21,17 +21,17 @@ class D1Limits:
     """Switches one connection between raylite's SQL limits and rules and those of Cloudflare D1.
 
     Attributes:
-        last_dialect: The dialect of the previous query.
+        last_query_dialect: The dialect of the previous query.
     """
 
     def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSql) -> None:
         self._connection, self._authorizer, self._internal_sql = connection, authorizer, internal
         self._default_limits = {limit: connection.limit(limit) for limit in d1_rules.LIMITS}
-        self.last_dialect = Dialect.RAYLITE
+        self.last_query_dialect = Dialect.RAYLITE
 
     def enforce(self, dialect: Dialect) -> AbstractContextManager[None]:
         """Return a context manager in which the limits and authorizer rules of `dialect`, raylite or D1, apply."""
-        before, self.last_dialect = self.last_dialect, dialect
+        before, self.last_query_dialect = self.last_query_dialect, dialect
         return _NULL_CONTEXT if dialect is Dialect.RAYLITE else self._enforce_d1(before)
 
     @contextmanager
@@ -40,7 +40,7 @@ class D1Limits:
             # Cached statements were authorized under raylite's rules. This makes SQLite recompile them.
             self._connection.set_authorizer(self._authorizer)
         # Load the schema first: SQLite's limits also apply to it, and it may exceed D1's.
-        self._internal_sql.read_schema()
+        self._internal_sql.reload_schema_if_changed()
         self._apply_limits(d1_rules.LIMITS)
         self._authorizer.applies_d1_rules = True
         try:

@@ -15,22 +15,22 @@ class D1Metadata:
     def __init__(self, connection: Connection, internal: InternalSql) -> None:
         self._connection, self._internal_sql = connection, internal
         self._page_bytes = internal.select_integer("PRAGMA page_size")
-        self._size = self._last_rowid = 0
+        self._database_bytes = self._last_rowid = 0
 
     def start_query(self) -> None:
         """Record the state before a query's first statement."""
-        self._size, self._last_rowid = self._bytes(), self._connection.last_insert_rowid()
+        self._database_bytes, self._last_rowid = self._read_used_bytes(), self._connection.last_insert_rowid()
 
     def measure_statement(self, changes: int, *, readonly: bool) -> tuple[int, bool]:
         """Return the size in bytes after a statement, and whether the statement changed the database."""
         if readonly:
-            return self._size, False
-        size, rowid = self._bytes(), self._connection.last_insert_rowid()
-        changed = changes != 0 or (size, rowid) != (self._size, self._last_rowid)
-        self._size, self._last_rowid = size, rowid
+            return self._database_bytes, False
+        size, rowid = self._read_used_bytes(), self._connection.last_insert_rowid()
+        changed = changes != 0 or (size, rowid) != (self._database_bytes, self._last_rowid)
+        self._database_bytes, self._last_rowid = size, rowid
         return size, changed
 
-    def _bytes(self) -> int:
+    def _read_used_bytes(self) -> int:
         return (
             self._internal_sql.select_integer(PAGE_COUNT_SQL)
             - self._internal_sql.select_integer(FREELIST_COUNT_SQL)

@@ -83,7 +83,7 @@ _VECTOR_FUNCTIONS: Final = frozenset(
     }
 )  # fmt: skip
 """The vector functions, which are allowed although D1 lacks them. The triggers of a vector index call some."""
-_RESERVED_PREFIX: Final = "_cf_"
+_RESERVED_NAME_PREFIX: Final = "_cf_"
 
 
 def allows_function(name: str) -> bool:
@@ -103,11 +103,11 @@ def allows_pragma(name: str, argument: str | None) -> bool:
     return shape is not None and (argument is None or shape.fullmatch(argument) is not None)
 
 
-def allows_module(name: str) -> bool:
+def allows_virtual_table_module(name: str) -> bool:
     """Return whether D1's dialect may create a virtual table with this module."""
     return name.lower() in _ALLOWED_MODULES
 
 
-def allows_name(name: str) -> bool:
+def allows_object_name(name: str) -> bool:
     """Return whether D1's dialect allows this name for a table, index, view or trigger."""
-    return not name.lower().startswith(_RESERVED_PREFIX)
+    return not name.lower().startswith(_RESERVED_NAME_PREFIX)

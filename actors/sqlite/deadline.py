@@ -11,22 +11,23 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies.errors import Cancelled, Error, LimitExceeded
 
-_QUERY_ADVICE: Final = (
+_QUERY_TIMEOUT_ADVICE: Final = (
     "Add an index, split the work or set a longer timeout. "
     "A statement can run until its query or transaction times out."
 )
-_IMPORT_ADVICE: Final = "Import the data as several smaller SQL files."
+_IMPORT_TIMEOUT_ADVICE: Final = "Import the data as several smaller SQL files."
 
 
-class Deadline:
+class QueryDeadline:
     """The deadline of the query on one connection. Any thread may call `interrupt` and `expire`.
 
     Attributes:
         ends_at: The `boottime` at which the query times out. Infinite between queries.
-        error: Why the query was stopped, if it was.
+        stop_error: Why the query was stopped, if it was.
         check_job_aborted: Set during an import or table load. It is polled, and raises to abort that job.
         check_cursor_closed: Set while a cursor is filled. It is polled, and raises once the cursor is closed.
-        pause: Set in a host. The progress handler calls it, and it blocks while the query must wait for its turn.
+        wait_for_turn: Set in a host. The progress handler calls it, and it blocks while the query must wait for its
+            turn.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -34,10 +35,10 @@ class Deadline:
         self._started_at = 0.0
         self._query_number = 0
         self.ends_at = math.inf
-        self.error: Error | None = None
+        self.stop_error: Error | None = None
         self.check_job_aborted: Callable[[], None] | None = None
         self.check_cursor_closed: Callable[[], None] | None = None
-        self.pause: Callable[[], None] | None = None
+        self.wait_for_turn: Callable[[], None] | None = None
 
     @property
     def is_running(self) -> bool:
@@ -46,7 +47,7 @@ class Deadline:
 
     def start(self, now: float, seconds: float, number: int) -> None:
         """Start timing a query. `number` identifies it for cancellation."""
-        self.error = self.check_job_aborted = None
+        self.stop_error = self.check_job_aborted = None
         self._started_at, self._query_number = now, number
         self.ends_at = now + max(0.0, seconds)
 
@@ -60,8 +61,8 @@ class Deadline:
 
     def check(self, now: float) -> None:
         """Raise if the query must not start another statement."""
-        if self.error is not None:
-            raise self.error
+        if self.stop_error is not None:
+            raise self.stop_error
         if self._query_number in cancelled_queries:
             raise Cancelled("the query")
         if now > self.ends_at:
@@ -72,25 +73,25 @@ class Deadline:
 
         SQLite's progress handler calls this.
         """
-        if self.pause is not None:
-            self.pause()
+        if self.wait_for_turn is not None:
+            self.wait_for_turn()
         if self._query_number in cancelled_queries:
-            self.error = Cancelled("the query")
+            self.stop_error = Cancelled("the query")
             return True
         if (check := self.check_job_aborted or self.check_cursor_closed) is not None:
             try:
                 check()
             except Error as error:
-                self.error = error
+                self.stop_error = error
                 return True
         if now <= self.ends_at:
             return False
-        self.error = self._timeout_error()
+        self.stop_error = self._timeout_error()
         return True
 
     def interrupt(self, error: Error) -> None:
         """Make the running statement roll back at its next step, and the query fail with `error`."""
-        self.error = error
+        self.stop_error = error
         self._connection.interrupt()
 
     def expire(self) -> None:
@@ -99,10 +100,10 @@ class Deadline:
 
     def _timeout_error(self) -> Error:
         took, allowed = boottime() - self._started_at, max(0.0, self.ends_at - self._started_at)
-        advice = _QUERY_ADVICE if self.check_job_aborted is None else _IMPORT_ADVICE
+        advice = _QUERY_TIMEOUT_ADVICE if self.check_job_aborted is None else _IMPORT_TIMEOUT_ADVICE
         return timeout_error(took, allowed, advice)
 
 
-def timeout_error(took: float, allowed: float, advice: str = _QUERY_ADVICE) -> LimitExceeded:
+def timeout_error(took: float, allowed: float, advice: str = _QUERY_TIMEOUT_ADVICE) -> LimitExceeded:
     """Return the error for a statement that ran for `took` seconds and was allowed `allowed`."""
     return LimitExceeded("the statement's run time", round(took, 3), round(allowed, 3), "seconds", advice)

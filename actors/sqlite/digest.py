@@ -28,7 +28,7 @@ def digest(connection: Connection, internal: InternalSql, page_bytes: int) -> tu
         version = connection.data_version()
         frames, copied = connection.wal_checkpoint("main", apsw.SQLITE_CHECKPOINT_NOOP)
         frames = frames if frames > copied else 0
-        salts = _wal_header(connection) if frames else b""
+        salts = _read_wal_header(connection) if frames else b""
         internal.execute_idempotent("BEGIN")
         try:
             pages = internal.select_integer(PAGE_COUNT_SQL)
@@ -36,14 +36,14 @@ def digest(connection: Connection, internal: InternalSql, page_bytes: int) -> tu
                 continue
             found = _hash_pages(connection, pages, frames, page_bytes)
             # A snapshot does not keep a fully checkpointed WAL from restarting.
-            if not frames or _wal_header(connection) == salts:
+            if not frames or _read_wal_header(connection) == salts:
                 return pages, found
         finally:
             internal.execute_idempotent("ROLLBACK")
     raise Unreachable("cannot compute the database's digest", "the database changed during every attempt")
 
 
-def _wal_header(connection: Connection) -> bytes:
+def _read_wal_header(connection: Connection) -> bytes:
     return connection.read("main", _WAL_FILE_CODE, 0, _WAL_HEADER_BYTES)[1]
 
 

@@ -7,8 +7,8 @@ Errors are returned as values, together with the results that preceded them. A f
 changes. The exceptions are OR FAIL and the earlier statements of a script, which are reported as `PartlyApplied`.
 A PRAGMA setting lasts until its query or interactive transaction ends.
 
-The engine knows no feature. A feature that must see other code's writes is an `Extension`. A feature that only writes
-passes a function to `execute_job`. Neither begins, commits or rolls back a transaction itself.
+The engine knows no feature. A feature that must see other code's writes is an `EngineExtension`. A feature that only
+writes passes a function to `execute_job`. Neither begins, commits or rolls back a transaction itself.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Cursor, Row
 from raylite.actors.sqlite.authorizer import SCHEMA_KEYWORDS, Authorizer, changes_rows, is_cacheable
-from raylite.actors.sqlite.batching import BatchSink, ResultBatcher
+from raylite.actors.sqlite.batching import ResultBatcher, ResultBatchSink
 from raylite.actors.sqlite.commits import CommitCallback, CommitNotifier
 from raylite.actors.sqlite.connection import (
     STATEMENT_CACHE_SIZE,
@@ -39,37 +39,37 @@ from raylite.actors.sqlite.connection import (
 )
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
-from raylite.actors.sqlite.deadline import Deadline
+from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.digest import digest
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
-from raylite.actors.sqlite.execution import Execution, GroupRolledBack
-from raylite.actors.sqlite.extension import Extension
+from raylite.actors.sqlite.execution import ExecutionResult, GroupRolledBack
+from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.internal_sql import (
-    BEGIN,
+    BEGIN_SQL,
     BEGIN_SUBTRANSACTION_SQL,
-    COMMIT,
-    RELEASE,
+    COMMIT_SQL,
+    RELEASE_SAVEPOINT_SQL,
     RELEASE_SUBTRANSACTION_SQL,
     ROLLBACK_SUBTRANSACTION_SQL,
-    ROLLBACK_TO,
-    SAVEPOINT,
+    ROLLBACK_TO_SAVEPOINT_SQL,
+    SAVEPOINT_SQL,
     InternalSql,
 )
-from raylite.actors.sqlite.point_statements import PointStatements
+from raylite.actors.sqlite.point_statements import PointStatementDetector
 from raylite.actors.sqlite.pragmas import is_pragma_value_on
 from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.sqlite.size import DatabaseSize
-from raylite.actors.sqlite.statement_run import StatementRun, mark_statements_changed
+from raylite.actors.sqlite.statement_run import StatementRun, set_changed_database_flags
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.sqlite.undecoded_text import (
     TextDecoder,
     can_be_subquery,
-    decode_bytewise,
-    decode_replacing,
+    decode_as_latin1,
+    decode_tagged_rows,
+    decode_with_replacement,
     row_to_raw_text,
-    unwrapped,
-    wrapped,
+    wrap_query_to_select_blobs,
 )
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -87,10 +87,10 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Dialect, Mode, Query, Statement
-from raylite.policies.sql.tokens import first_word, quoted, statement_end
-from raylite.policies.sql.validation import are_params_cacheable, check
+from raylite.policies.sql.tokens import first_word, quote_identifier, statement_end
+from raylite.policies.sql.validation import are_params_cacheable, validate_query
 
-_FORWARDED_ERRORS: Final = (StatementError, NotAllowed, Unreachable)
+_ERRORS_FORWARDED_TO_PRIMARY: Final = (StatementError, NotAllowed, Unreachable)
 """The errors after which a replica forwards the query to the primary.
 
 They may be due to the replica's stale or read-only file.
@@ -100,11 +100,11 @@ _STATEMENT_SEPARATOR_PATTERN: Final = re.compile(r"[ \t\r\n;]*")
 _CHECKPOINT_ATTEMPTS: Final = 3
 _NULL_CONTEXT: Final = contextlib.nullcontext()
 
-ExtensionFactories = Sequence[Callable[["Engine"], Extension]]
+ExtensionFactories = Sequence[Callable[["Engine"], EngineExtension]]
 """The classes of an engine's extensions."""
-Job = Callable[[], None]
+TransactionJob = Callable[[], None]
 """A function that writes through the engine's connection, inside a transaction that the engine has opened."""
-E = TypeVar("E", bound=Extension)
+E = TypeVar("E", bound=EngineExtension)
 
 
 class Engine:
@@ -118,10 +118,10 @@ class Engine:
         in_transaction: Whether an interactive transaction is open.
         is_on_event_loop: Whether the next query blocks an event loop.
         path: The database file.
-        connection, authorizer, internal, trace: The parts that extensions and jobs work with.
+        connection, authorizer, internal_sql, tracer: The parts that extensions and jobs work with.
         untraced_cursor: Runs SQL that passes the authorizer, but not the tracer. It is replaced after an error.
-        commands: Statements that an extension carries out in place of SQLite, by their SQL. Each function checks the
-            parameters, and returns the job to run.
+        extension_commands: Statements that an extension carries out in place of SQLite, by their SQL. Each function
+            checks the parameters, and returns the job to run.
     """
 
     def __init__(
@@ -138,19 +138,19 @@ class Engine:
         in_process: bool = False,
         statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
-        """Open the connection. Callers use `writer` or one of the `*_reader` class methods."""
-        self.path, self._is_reader, self._errors_are_final = path, reader, errors_are_final
+        """Open the connection. Callers use `open_writer` or one of the `*_reader` class methods."""
+        self.path, self._is_reader, self._never_forwards_errors = path, reader, errors_are_final
         self._is_primary_reader = on_primary
         self.running_query: Query | None = None
         self.in_transaction = self.is_on_event_loop = False
-        self.commands: dict[str, Callable[[Statement], Job]] = {}
-        self._has_changed_settings = self._has_written = self._has_savepoint = (
+        self.extension_commands: dict[str, Callable[[Statement], TransactionJob]] = {}
+        self._has_changed_pragmas = self._has_written = self._has_savepoint = (
             self._wrote_before_subtransaction
         ) = False
         self._row_id_before_transaction = self._row_id_before_subtransaction = 0
-        self._counters = (0, 0, 0)
+        self._change_counters = (0, 0, 0)
         self.authorizer = Authorizer()
-        self._commits = CommitNotifier(on_commit)
+        self._commit_notifier = CommitNotifier(on_commit)
         if not in_process:
             apsw.hard_heap_limit(config.sqlite_heap_bytes)  # applies to the whole process
         try:
@@ -158,12 +158,12 @@ class Engine:
         except (apsw.Error, MemoryError) as error:
             raise translate_error(error, path) from error
         try:
-            self.internal = InternalSql(self.connection, self.authorizer)
-            self._point_statements = PointStatements(self.internal)
-            self.trace = QueryTracer(
+            self.internal_sql = InternalSql(self.connection, self.authorizer)
+            self._point_statements = PointStatementDetector(self.internal_sql)
+            self.tracer = QueryTracer(
                 self.connection,
                 self.authorizer,
-                self._commits,
+                self._commit_notifier,
                 config,
                 reader,
                 is_remote=reader and not errors_are_final,
@@ -171,23 +171,25 @@ class Engine:
             )
             if not in_process:  # an in-process reader forwards queries that need them to its replica
                 add_functions(self.connection)
-                self.connection.create_scalar_function("changes", self.trace.session_changes, 0)
+                self.connection.create_scalar_function("changes", self.tracer.session_change_count, 0)
             if on_primary:
-                self.connection.create_scalar_function("total_changes", lambda: self._counters[2], 0)
-            self._extensions = self.trace.extensions = tuple(create(self) for create in extensions)
+                self.connection.create_scalar_function("total_changes", lambda: self._change_counters[2], 0)
+            self._extensions = self.tracer.extensions = tuple(create(self) for create in extensions)
             self._cursor, self.untraced_cursor = self._new_cursor(), self.connection.cursor()
-            self._set_up()
+            self._configure_connection()
             for extension in self._extensions:
                 extension.on_open()
-            self._batcher = ResultBatcher(path, self.connection, self.authorizer, self.trace, self._size)
-            self._d1_limits = D1Limits(self.connection, self.authorizer, self.internal)
-            self._d1_metadata = D1Metadata(self.connection, self.internal)
+            self._result_batcher = ResultBatcher(
+                path, self.connection, self.authorizer, self.tracer, self._size
+            )
+            self._d1_limits = D1Limits(self.connection, self.authorizer, self.internal_sql)
+            self._d1_metadata = D1Metadata(self.connection, self.internal_sql)
         except (apsw.Error, MemoryError) as error:
             self.connection.close(True)  # the error's traceback would keep the file open
             raise translate_error(error, path) from error
 
     @classmethod
-    def writer(
+    def open_writer(
         cls,
         path: str,
         on_commit: CommitCallback | None = None,
@@ -214,14 +216,14 @@ class Engine:
         )
 
     @classmethod
-    def replica_reader(
+    def open_replica_reader(
         cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
     ) -> Self:
         """Open a read-only connection to a replica's file. Queries that need the primary are forwarded."""
         return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True)
 
     @classmethod
-    def primary_reader(
+    def open_primary_reader(
         cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
     ) -> Self:
         """Open a read-only connection to the primary's file.
@@ -232,14 +234,14 @@ class Engine:
         return cls(path, flags, None, config, extensions, reader=True, errors_are_final=True, on_primary=True)
 
     @classmethod
-    def in_process_reader(
+    def open_in_process_reader(
         cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
     ) -> Self:
         """Open a reader in an application's process. It sets no heap limit and does not wait for locks."""
         return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True, in_process=True)
 
     @classmethod
-    def past_state_reader(
+    def open_immutable_reader(
         cls, path: Path, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
     ) -> Self:
         """Open a read-only connection to a database file that never changes, without a WAL or locks.
@@ -258,65 +260,68 @@ class Engine:
         seconds: float,
         refusal: Error | None = None,
         budget_seconds: float = math.inf,
-        sink: BatchSink | None = None,
-    ) -> Execution:
+        sink: ResultBatchSink | None = None,
+    ) -> ExecutionResult:
         """Run a query. Its commits have been passed to `on_commit` when this returns.
 
         Args:
             query: The query.
             seconds: Its timeout.
             refusal: The error to return if the query would write. Reads still run.
-            budget_seconds: See `QueryTracer.start`.
+            budget_seconds: See `QueryTracer.start_query`.
             sink: See `ResultBatcher`.
         """
-        if self._commits.lost:
-            return Execution([], False, self.lost_commit_error())
+        if self._commit_notifier.has_undelivered_commit:
+            return ExecutionResult([], False, self.undelivered_commit_error())
         try:
-            check(query)
+            validate_query(query)
         except Invalid as error:
-            return Execution([], False, error)
-        trace, problem = self.trace, None
+            return ExecutionResult([], False, error)
+        trace, problem = self.tracer, None
         if query.only_reads:
             refusal = StatementError(
                 "attempt to write, but this client has read-only access to the database",
                 apsw.SQLITE_READONLY,
                 -1,
             )
-        trace.is_on_event_loop, self._batcher.sink = self.is_on_event_loop, sink
-        trace.start(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
-        self._commits.is_holding_commit = query.mode is not Mode.SCRIPT
+        trace.is_on_event_loop, self._result_batcher.sink = self.is_on_event_loop, sink
+        trace.start_query(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
+        self._commit_notifier.defers_delivery = query.mode is not Mode.SCRIPT
         try:
             # This test saves three calls in a point read.
-            if query.dialect is Dialect.RAYLITE is self._d1_limits.last_dialect:
+            if query.dialect is Dialect.RAYLITE is self._d1_limits.last_query_dialect:
                 self._run(query)
             else:
                 with self._d1_limits.enforce(query.dialect):
                     self._run(query)
         except QUERY_ERRORS as caught:
-            if self._commits.is_delivery_incomplete:
+            if self._commit_notifier.is_delivery_incomplete:
                 raise
             problem = self._handle_failure(caught)
-        trace.end()
-        self._batcher.sink = None
-        if trace.forward and query.only_reads and self._is_primary_reader:
-            trace.forward, problem = False, refusal
+        trace.end_query()
+        self._result_batcher.sink = None
+        if trace.needs_writer and query.only_reads and self._is_primary_reader:
+            trace.needs_writer, problem = False, refusal
         if trace.wrote and not self.in_transaction and not (problem and query.transaction):
-            self.publish_counters()
-        self._has_changed_settings = self._has_changed_settings or self.authorizer.saw_pragma_setting
+            self.publish_change_counters()
+        self._has_changed_pragmas = self._has_changed_pragmas or self.authorizer.saw_pragma_setting
         self._has_written = self.in_transaction and (self._has_written or trace.wrote)
-        if self._has_changed_settings and not self.in_transaction:
-            self.internal.restore_settings()
-            self._has_changed_settings = False
-        if trace.forward or trace.slow_sql:
-            self._commits.deliver_held_commit(())
-            return Execution([], trace.wrote, None, trace.forward, trace.slow_sql)
-        done, trace.finished = trace.finished, []  # results may be large, so do not retain them
+        if self._has_changed_pragmas and not self.in_transaction:
+            self.internal_sql.reset_pragmas()
+            self._has_changed_pragmas = False
+        if trace.needs_writer or trace.over_budget_sql:
+            self._commit_notifier.deliver_deferred_commit(())
+            return ExecutionResult([], trace.wrote, None, trace.needs_writer, trace.over_budget_sql)
+        done, trace.finished_statements = (
+            trace.finished_statements,
+            [],
+        )  # results may be large, so do not retain them
         size = self._size.current_bytes()
-        execution = Execution([one.result(size) for one in done], trace.wrote, problem)
-        self._commits.deliver_held_commit([execution])
+        execution = ExecutionResult([one.result(size) for one in done], trace.wrote, problem)
+        self._commit_notifier.deliver_deferred_commit([execution])
         return execution
 
-    def execute_group(self, queries: Sequence[Query], seconds: float) -> list[Execution]:
+    def execute_group_commit(self, queries: Sequence[Query], seconds: float) -> list[ExecutionResult]:
         """Run queries in order as one group commit, each with a timeout of `seconds`.
 
         The queries must be cacheable SQL, and none may be a script.
@@ -324,62 +329,64 @@ class Engine:
         Raises:
             GroupRolledBack: A query failed, or would have failed if it had been committed separately. None took effect.
         """
-        if self._commits.lost:
+        if self._commit_notifier.has_undelivered_commit:
             raise GroupRolledBack(None)
         finished: list[tuple[list[StatementRun], bool]] = []
-        committed, result_bytes, row_id = False, 0, self.trace.last_row_id
-        self._commits.is_holding_commit = True
+        committed, result_bytes, row_id = False, 0, self.tracer.last_row_id
+        self._commit_notifier.defers_delivery = True
         try:
             self._begin()
             for query in queries:
                 self.running_query = query
-                check(query)
-                self.trace.start(query.mode, seconds, query.number, recalls=query.recalls)
+                validate_query(query)
+                self.tracer.start_query(query.mode, seconds, query.number, recalls=query.recalls)
                 with self._d1_limits.enforce(query.dialect):
-                    self._run_with_hooks(query)
-                if self.trace.wrote and self.violates_foreign_key:
+                    self._run_with_write_hooks(query)
+                if self.tracer.wrote and self.violates_foreign_key:
                     raise apsw.ConstraintError("a query in the group commit violates a deferred foreign key")
-                result_bytes += self.trace.result_limits.bytes
-                if result_bytes > limits.GROUP_COMMIT_BYTES:
+                result_bytes += self.tracer.result_limits.bytes
+                if result_bytes > limits.MAX_GROUP_COMMIT_RESULT_BYTES:
                     raise LimitExceeded(
                         "the total size of a group commit's results",
                         result_bytes,
-                        limits.GROUP_COMMIT_BYTES,
+                        limits.MAX_GROUP_COMMIT_RESULT_BYTES,
                         "bytes",
                     )
-                finished.append((self.trace.finished, self.trace.wrote))
+                finished.append((self.tracer.finished_statements, self.tracer.wrote))
             self._commit()
             committed = True
         except QUERY_ERRORS:
-            self.trace.discard_current_statement()
-            self._clean_up()
-        self.trace.end()
+            self.tracer.discard_current_statement()
+            self._clean_up_after_failure()
+        self.tracer.end_query()
         cause, self.running_query = self.running_query if len(finished) < len(queries) else None, None
-        changed, size = self._commits.deliver_pending_commit(), self._size.current_bytes()
+        changed, size = self._commit_notifier.deliver_pending_commit(), self._size.current_bytes()
         if not (committed or changed):
             self._reset_after_rollback(row_id)
-            self._commits.deliver_held_commit(())
+            self._commit_notifier.deliver_deferred_commit(())
             raise GroupRolledBack(cause)
-        self.publish_counters()
-        executions: list[Execution] = []
+        self.publish_change_counters()
+        executions: list[ExecutionResult] = []
         for done, wrote in finished:
             if changed:
-                mark_statements_changed(done)
-            executions.append(Execution([one.result(size) for one in done], wrote))
-        self._commits.deliver_held_commit(executions)
+                set_changed_database_flags(done)
+            executions.append(ExecutionResult([one.result(size) for one in done], wrote))
+        self._commit_notifier.deliver_deferred_commit(executions)
         return executions
 
     def is_point_query(self, query: Query) -> bool:
         """Return whether the query is one statement that touches a fixed number of rows, and so cannot take long.
 
-        See `PointStatements`.
+        See `PointStatementDetector`.
         """
-        return self._has_default_plan(query) and self._point_statements.contains(query.statements[0])
+        return self._is_plain_single_statement(query) and self._point_statements.is_point_statement(
+            query.statements[0]
+        )
 
     def record_query_plan(self, query: Query) -> None:
         """Record that the query ran successfully, so that `is_point_query` can recognize it later."""
-        if self._has_default_plan(query):
-            self._point_statements.record_run(query.statements[0])
+        if self._is_plain_single_statement(query):
+            self._point_statements.record_successful_run(query.statements[0])
 
     # Interactive transactions
 
@@ -389,10 +396,10 @@ class Engine:
             self.in_transaction = False
             self._reset_after_rollback(self._row_id_before_transaction)
             if self.connection.in_transaction:
-                self.internal.execute_idempotent("ROLLBACK")
-            if self._has_changed_settings:
-                self.internal.restore_settings()
-            self._has_changed_settings = self._has_written = False
+                self.internal_sql.execute_idempotent("ROLLBACK")
+            if self._has_changed_pragmas:
+                self.internal_sql.reset_pragmas()
+            self._has_changed_pragmas = self._has_written = False
 
     def begin_subtransaction(self, query: Query) -> None:
         """Open a savepoint in the interactive transaction, to run `query` as a subtransaction.
@@ -403,9 +410,9 @@ class Engine:
         self.running_query = query
         self._notify_transaction_start()
         self._wrote_before_subtransaction, self._has_written = self._has_written, False
-        self._row_id_before_subtransaction = self.trace.last_row_id
+        self._row_id_before_subtransaction = self.tracer.last_row_id
         try:
-            self.internal.execute_idempotent(BEGIN_SUBTRANSACTION_SQL)
+            self.internal_sql.execute_idempotent(BEGIN_SUBTRANSACTION_SQL)
         except QUERY_ERRORS as caught:
             self._roll_back_and_raise(caught)
 
@@ -419,13 +426,13 @@ class Engine:
             return
         try:
             if not keep:
-                self.internal.execute_idempotent(ROLLBACK_SUBTRANSACTION_SQL)
+                self.internal_sql.execute_idempotent(ROLLBACK_SUBTRANSACTION_SQL)
                 self._reset_after_rollback(self._row_id_before_subtransaction)
-            self.internal.execute_idempotent(RELEASE_SUBTRANSACTION_SQL)
-            if self._has_changed_settings:
-                self.internal.restore_settings()
+            self.internal_sql.execute_idempotent(RELEASE_SUBTRANSACTION_SQL)
+            if self._has_changed_pragmas:
+                self.internal_sql.reset_pragmas()
                 enforce_foreign_keys(self.connection, True)  # the PRAGMA has no effect in a transaction
-                self._has_changed_settings = False
+                self._has_changed_pragmas = False
         except QUERY_ERRORS as caught:
             self._roll_back_and_raise(caught)
         self._has_written = self._wrote_before_subtransaction or (keep and self._has_written)
@@ -437,7 +444,7 @@ class Engine:
 
     # Extensions and jobs
 
-    def extension(self, kind: type[E]) -> E:
+    def get_extension(self, kind: type[E]) -> E:
         """Return the extension of this class. Raise `LookupError` if the engine was not given one."""
         for extension in self._extensions:
             if isinstance(extension, kind):
@@ -446,13 +453,13 @@ class Engine:
 
     def execute_job(
         self,
-        job: Job,
+        job: TransactionJob,
         seconds: float,
         refusal: Error | None = None,
         poll: Callable[[], None] | None = None,
         *,
         keeps_results: bool = False,
-    ) -> Execution:
+    ) -> ExecutionResult:
         """Run a job in one write transaction. If the job raises, the database is unchanged and the error is returned.
 
         The result's `wrote` tells whether the transaction changed the database.
@@ -464,40 +471,40 @@ class Engine:
             poll: Called during long statements. It raises to abort the job.
             keeps_results: Whether to return the results of `run_statement`.
         """
-        if self._commits.lost:
-            return Execution([], False, self.lost_commit_error())
+        if self._commit_notifier.has_undelivered_commit:
+            return ExecutionResult([], False, self.undelivered_commit_error())
         if refusal is not None:
-            return Execution([], False, refusal)
-        trace, problem = self.trace, None
+            return ExecutionResult([], False, refusal)
+        trace, problem = self.tracer, None
         trace.start_job(seconds, poll, keeps_results=keeps_results)
         try:
             self._run_job(job)
         except QUERY_ERRORS as caught:
-            problem = self.authorizer.refusal or self._translate_error(caught)
+            problem = self.authorizer.last_refusal_error or self._translate_error(caught)
             trace.discard_current_statement()
-            trace.finished.clear()
-            self._clean_up()
-        trace.end()
-        done, trace.finished = trace.finished, []
-        if changed := self._commits.deliver_pending_commit():
-            mark_statements_changed(done)
+            trace.finished_statements.clear()
+            self._clean_up_after_failure()
+        trace.end_query()
+        done, trace.finished_statements = trace.finished_statements, []
+        if changed := self._commit_notifier.deliver_pending_commit():
+            set_changed_database_flags(done)
         if self.authorizer.saw_pragma_setting or not enforces_foreign_keys(self.connection):
-            self.internal.restore_settings()
+            self.internal_sql.reset_pragmas()
         size = self._size.current_bytes()
-        return Execution([one.result(size) for one in done], changed, problem)
+        return ExecutionResult([one.result(size) for one in done], changed, problem)
 
     def run_statement(self, sql: str) -> None:
         """Run one client-supplied statement inside `execute_job`, with all the checks that apply to a query."""
-        with self.watch_statement(sql):
+        with self.extension_hooks_for_statement(sql):
             self._run_sql(sql)
 
-    def watch_statement(self, sql: str) -> AbstractContextManager[None]:
+    def extension_hooks_for_statement(self, sql: str) -> AbstractContextManager[None]:
         """Return a context manager that runs the extensions' `around_statement` hooks for `sql`.
 
         A job must run its own schema changes inside it.
         """
-        watchers = [one for one in self._extensions if one.should_watch_statement(sql)]
-        return self._run_with_watchers(watchers, sql) if watchers else _NULL_CONTEXT
+        watchers = [one for one in self._extensions if one.should_wrap_statement(sql)]
+        return self._run_in_extension_hooks(watchers, sql) if watchers else _NULL_CONTEXT
 
     @contextlib.contextmanager
     def observe_compilation(
@@ -512,7 +519,7 @@ class Engine:
 
         def before_statement(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
             after_compile(cursor)
-            return self.trace.before_statement(cursor, sql, bindings)
+            return self.tracer.before_statement(cursor, sql, bindings)
 
         self.connection.set_authorizer(authorize)
         self._cursor.set_exec_trace(before_statement)
@@ -520,9 +527,9 @@ class Engine:
             yield
         finally:
             self.connection.set_authorizer(self.authorizer)
-            self._cursor.set_exec_trace(self.trace.before_statement)
+            self._cursor.set_exec_trace(self.tracer.before_statement)
 
-    def replace(
+    def replace_database(
         self, source: apsw.Connection, on_progress: Callable[[int], None] = lambda pages: None
     ) -> None:
         """Replace the content of the database with that of `source`, in one commit that is delivered on return.
@@ -530,69 +537,73 @@ class Engine:
         `on_progress` receives the number of pages copied so far, and may raise to abort. After an `Error`, such as
         `StorageFull`, the database is unchanged.
         """
-        if self._commits.lost:
-            raise self.lost_commit_error()
+        if self._commit_notifier.has_undelivered_commit:
+            raise self.undelivered_commit_error()
         try:
-            overwrite_database(self.connection, source, on_progress, self._commits.on_commit_start)
+            overwrite_database(self.connection, source, on_progress, self._commit_notifier.on_commit_start)
             self._point_statements.is_schema_checked = False
             for extension in self._extensions:
                 extension.on_open()
             # SQLite calls the WAL hook only after a statement succeeds.
-            self.internal.execute_idempotent("SELECT 1")
+            self.internal_sql.execute_idempotent("SELECT 1")
         except QUERY_ERRORS as caught:
-            self._clean_up()
-            self._commits.deliver_pending_commit()
+            self._clean_up_after_failure()
+            self._commit_notifier.deliver_pending_commit()
             if isinstance(caught, Error):
                 raise
             raise translate_error(caught, self.path) from caught
-        self._commits.deliver_pending_commit()
+        self._commit_notifier.deliver_pending_commit()
 
     # State and maintenance
 
     @property
-    def counters(self) -> tuple[int, int, int]:
+    def change_counters(self) -> tuple[int, int, int]:
         """The writer's `last_insert_rowid()`, `changes()` and `total_changes()` after its last write.
 
         Any thread may read this. It never reflects an open transaction.
         """
-        return self._counters
+        return self._change_counters
 
-    def set_counters(self, counters: tuple[int, int, int]) -> None:
-        """Make a `primary_reader` report the writer's `last_insert_rowid()`, `changes()` and `total_changes()`.
+    def set_change_counters(self, counters: tuple[int, int, int]) -> None:
+        """Make a `open_primary_reader` report the writer's `last_insert_rowid()`, `changes()` and `total_changes()`.
 
         The session's own values in a query's `recalls` take precedence.
         """
-        if counters is not self._counters:
-            self._counters = counters
-            self.trace.writer_changes = counters[1]
-            self.trace.last_row_id = counters[0]
+        if counters is not self._change_counters:
+            self._change_counters = counters
+            self.tracer.writer_change_count = counters[1]
+            self.tracer.last_row_id = counters[0]
             self.connection.set_last_insert_rowid(counters[0])
             self._size.invalidate()
 
-    def publish_counters(self) -> None:
+    def publish_change_counters(self) -> None:
         """Save the last rowid and the change counts after a client's write, for other threads to read in `counters`."""
         # As in SQLite and D1, the rowid of an insert that failed later still counts.
-        row_id = self.connection.last_insert_rowid() if self.trace.recalls is None else self.trace.last_row_id
-        counter = self.trace.change_counter
-        self._counters = row_id, counter.changes(), counter.total_changes()
+        row_id = (
+            self.connection.last_insert_rowid()
+            if self.tracer.session_counters is None
+            else self.tracer.last_row_id
+        )
+        counter = self.tracer.change_counter
+        self._change_counters = row_id, counter.changes(), counter.total_changes()
 
     def interrupt(self) -> None:
         """Make the running query, if any, fail with `Interrupted`. Any thread may call this."""
         with contextlib.suppress(apsw.ConnectionClosedError):
-            self.trace.deadline.interrupt(Interrupted("the query"))
+            self.tracer.deadline.interrupt(Interrupted("the query"))
 
     @property
-    def ends_at(self) -> float:
+    def query_times_out_at(self) -> float:
         """The `boottime` at which the running query times out. Any thread may read this.
 
         It is infinite between queries, and while a commit is being delivered, which can wait for the followers.
         """
-        return math.inf if self._commits.is_delivery_incomplete else self.trace.deadline.ends_at
+        return math.inf if self._commit_notifier.is_delivery_incomplete else self.tracer.deadline.ends_at
 
-    def expire(self) -> None:
+    def time_out_query(self) -> None:
         """Make the running statement time out at SQLite's next step. Any thread may call this."""
         with contextlib.suppress(apsw.ConnectionClosedError):
-            self.trace.deadline.expire()
+            self.tracer.deadline.expire()
 
     def checkpoint_passive(self) -> tuple[int, int]:
         """Run a passive checkpoint. Return the frames in the WAL and how many of them are checkpointed."""
@@ -601,30 +612,30 @@ class Engine:
             if frames >= 0:
                 return frames, copied
             # SQLite opens the WAL on the first read.
-            self.internal.select_integer("SELECT count(*) FROM sqlite_schema")
+            self.internal_sql.select_integer("SELECT count(*) FROM sqlite_schema")
         raise Corrupt("the database file", self.path, "SQLite cannot find the database's WAL file")
 
     @property
-    def deadline(self) -> Deadline:
+    def deadline(self) -> QueryDeadline:
         """The deadline of the running query, through which any thread can pause or interrupt the query."""
-        return self.trace.deadline
+        return self.tracer.deadline
 
     @property
     def result_limits(self) -> ResultLimits:
         """The size of the running query's result so far, and its limits. Any thread may read this."""
-        return self.trace.result_limits
+        return self.tracer.result_limits
 
     @property
-    def commits(self) -> CommitNotifier:
+    def commit_notifier(self) -> CommitNotifier:
         """The object that counts this connection's started and delivered commits. Any thread may read this."""
-        return self._commits
+        return self._commit_notifier
 
     @property
-    def lost_commit(self) -> bool:
+    def has_undelivered_commit(self) -> bool:
         """Whether a commit could not be passed to `on_commit`. The engine then rejects every query."""
-        return self._commits.lost
+        return self._commit_notifier.has_undelivered_commit
 
-    def lost_commit_error(self) -> Error:
+    def undelivered_commit_error(self) -> Error:
         """Return the error that rejects every query after a commit could not be added to the log."""
         return Unreachable(
             f"the database file {self.path}",
@@ -639,22 +650,22 @@ class Engine:
     @property
     def page_count(self) -> int:
         """The size of the database in pages."""
-        return self.internal.select_integer("PRAGMA page_count")
+        return self.internal_sql.select_integer("PRAGMA page_count")
 
     def integrity_check(self) -> list[str]:
         """Return the problems that `PRAGMA integrity_check` finds. This reads the whole database."""
         try:
-            found = [str(row[0]) for row in self.internal.execute_idempotent("PRAGMA integrity_check")]
+            found = [str(row[0]) for row in self.internal_sql.execute_idempotent("PRAGMA integrity_check")]
         except (apsw.CorruptError, apsw.NotADBError) as error:
             return [str(error)]
         except apsw.Error as error:
             raise translate_error(error, self.path) from error
         return [] if found == ["ok"] else found
 
-    def digest(self) -> tuple[int, str]:
+    def compute_digest(self) -> tuple[int, str]:
         """Return the page count and a digest of all pages of one snapshot."""
         try:
-            return digest(self.connection, self.internal, self._size.page_bytes)
+            return digest(self.connection, self.internal_sql, self._size.page_bytes)
         except apsw.Error as error:
             raise translate_error(error, self.path) from error
 
@@ -671,14 +682,14 @@ class Engine:
     # The write transaction
 
     def _begin(self) -> None:
-        self.internal.execute(BEGIN)
+        self.internal_sql.execute(BEGIN_SQL)
 
     def _commit(self) -> None:
         """Write the extensions' pending changes and commit. The caller then passes the commit to `on_commit`."""
-        self._flush_extensions()
-        self.internal.execute(COMMIT)
+        self._flush_extension_writes()
+        self.internal_sql.execute(COMMIT_SQL)
 
-    def _prepare_extensions(self) -> bool:
+    def _prepare_extensions_for_write(self) -> bool:
         """Call each extension's `before_write`, and return whether any of them has `records_writes` set."""
         is_recorded = False
         for extension in self._extensions:
@@ -688,15 +699,15 @@ class Engine:
 
     def _notify_transaction_start(self) -> None:
         for extension in self._extensions:
-            extension.on_transaction()
+            extension.on_transaction_start()
 
-    def _flush_extensions(self) -> None:
+    def _flush_extension_writes(self) -> None:
         for extension in self._extensions:
             extension.after_write()
 
-    def _run_job(self, job: Job) -> None:
+    def _run_job(self, job: TransactionJob) -> None:
         self._point_statements.is_schema_checked = False
-        self._prepare_extensions()
+        self._prepare_extensions_for_write()
         self._notify_transaction_start()
         self._begin()
         job()
@@ -706,7 +717,7 @@ class Engine:
     def _ensure_transaction(self, sql: str) -> Generator[None]:
         """Run the block in a transaction of its own, if none is open and the statement `sql` can write."""
         needs_transaction = not self.connection.in_transaction and first_word(sql) in _WRITE_KEYWORDS
-        before = len(self.trace.finished)
+        before = len(self.tracer.finished_statements)
         if needs_transaction:
             self._begin()
         try:
@@ -714,20 +725,20 @@ class Engine:
             if needs_transaction:
                 self._commit()
         except QUERY_ERRORS:
-            del self.trace.finished[before:]  # they will be rolled back
+            del self.tracer.finished_statements[before:]  # they will be rolled back
             raise
-        if needs_transaction and self._commits.deliver_pending_commit():
-            for run in self.trace.finished[before:]:
-                run.changed |= run.size is None  # D1 measures its own flag
+        if needs_transaction and self._commit_notifier.deliver_pending_commit():
+            for run in self.tracer.finished_statements[before:]:
+                run.changed_database |= run.database_bytes_after is None  # D1 measures its own flag
 
     @contextlib.contextmanager
-    def _run_with_watchers(self, watchers: Sequence[Extension], sql: str) -> Generator[None]:
+    def _run_in_extension_hooks(self, watchers: Sequence[EngineExtension], sql: str) -> Generator[None]:
         with self._ensure_transaction(sql), contextlib.ExitStack() as stack:
             for extension in watchers:
-                stack.enter_context(extension.around_statement(sql))
+                stack.enter_context(extension.wrap_statement(sql))
             yield
 
-    def _clean_up(self) -> None:
+    def _clean_up_after_failure(self) -> None:
         """Roll back what a failed query left open.
 
         Then make SQLite call the WAL hook for any commit that preceded the failure.
@@ -739,21 +750,21 @@ class Engine:
             cursor.close(True)
         self._cursor, self.untraced_cursor = self._new_cursor(), self.connection.cursor()
         is_there = self.connection.in_transaction
-        if self.in_transaction and (self.trace.mode is Mode.COMMIT or not is_there):
+        if self.in_transaction and (self.tracer.query_mode is Mode.COMMIT or not is_there):
             self.roll_back()  # after some errors SQLite has already rolled back
         elif self.in_transaction and self._has_savepoint:
-            self.internal.execute_idempotent(ROLLBACK_TO)
-            self.internal.execute_idempotent(RELEASE)
+            self.internal_sql.execute_idempotent(ROLLBACK_TO_SAVEPOINT_SQL)
+            self.internal_sql.execute_idempotent(RELEASE_SAVEPOINT_SQL)
         elif is_there and not self.in_transaction:
-            self.internal.execute_idempotent("ROLLBACK")
+            self.internal_sql.execute_idempotent("ROLLBACK")
         self._has_savepoint = False
         # SQLite calls the WAL hook only after a statement succeeds.
-        self.internal.execute_idempotent("SELECT 1")
+        self.internal_sql.execute_idempotent("SELECT 1")
 
     def _reset_after_rollback(self, row_id: int) -> None:
         """Restore `last_insert_rowid()` to `row_id` after a rollback, and mark the schema as possibly changed."""
         self._point_statements.is_schema_checked = False
-        self.trace.last_row_id = row_id
+        self.tracer.last_row_id = row_id
         self.connection.set_last_insert_rowid(row_id)
 
     def _roll_back_and_raise(self, caught: Exception) -> NoReturn:
@@ -763,47 +774,47 @@ class Engine:
 
     # Running a query
 
-    def _has_default_plan(self, query: Query) -> bool:
+    def _is_plain_single_statement(self, query: Query) -> bool:
         """Return whether the query is one plain statement, and no PRAGMA can have changed how SQLite compiles it."""
         is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
-        return is_single and not self._has_changed_settings
+        return is_single and not self._has_changed_pragmas
 
     def _run(self, query: Query) -> None:
         if query.transaction:
-            self._run_transaction_step(query)
+            self._run_in_interactive_transaction(query)
         elif query.mode is Mode.SCRIPT:
             self._run_script(query.statements[0].sql)
         elif query.mode is not Mode.RUN or query.statements[0].tables:
             self._run_batch(query)
         elif self._is_reader:
             self._run_statements(query)
-        elif query.statements[0].sql in self.commands and query.dialect is Dialect.RAYLITE:
-            self._run_command(query.statements[0])
+        elif query.statements[0].sql in self.extension_commands and query.dialect is Dialect.RAYLITE:
+            self._run_extension_command(query.statements[0])
         else:
-            self._run_with_hooks(query)
+            self._run_with_write_hooks(query)
 
     def _run_batch(self, query: Query) -> None:
         if self._is_reader:
-            self.internal.execute("BEGIN")
+            self.internal_sql.execute("BEGIN")
             self._run_statements(query)
-            self.internal.execute(COMMIT)
+            self.internal_sql.execute(COMMIT_SQL)
         else:
             self._begin()
-            self._run_with_hooks(query)
+            self._run_with_write_hooks(query)
             self._commit()
-        if self._commits.deliver_pending_commit():
-            mark_statements_changed(self.trace.finished)
+        if self._commit_notifier.deliver_pending_commit():
+            set_changed_database_flags(self.tracer.finished_statements)
 
-    def _run_command(self, statement: Statement) -> None:
-        job = self.commands[statement.sql](statement)
-        self.trace.start_write()
+    def _run_extension_command(self, statement: Statement) -> None:
+        job = self.extension_commands[statement.sql](statement)
+        self.tracer.start_write()
         self._run_job(job)
-        self.trace.skip(statement.sql)
+        self.tracer.record_skipped_statement(statement.sql)
 
-    def _run_transaction_step(self, query: Query) -> None:
+    def _run_in_interactive_transaction(self, query: Query) -> None:
         """Run the next query of an interactive transaction. The first query opens the transaction."""
         if not query.step:
-            self._row_id_before_transaction = self.trace.last_row_id
+            self._row_id_before_transaction = self.tracer.last_row_id
             self._begin()
             self.in_transaction = True
         if not self.in_transaction:
@@ -811,25 +822,25 @@ class Engine:
         if query.mode is Mode.ROLLBACK:
             self.roll_back()
         elif query.mode is Mode.COMMIT:
-            self.trace.wrote = self._has_written
+            self.tracer.wrote = self._has_written
             self._commit()
             self.in_transaction = False
-            self._commits.deliver_pending_commit()
+            self._commit_notifier.deliver_pending_commit()
         elif self._needs_savepoint(query):
-            self.internal.execute(SAVEPOINT)
+            self.internal_sql.execute(SAVEPOINT_SQL)
             self._has_savepoint = True
             enforced = enforces_foreign_keys(self.connection)
             try:
-                self._run_with_hooks(query)
+                self._run_with_write_hooks(query)
             except QUERY_ERRORS:
                 enforce_foreign_keys(self.connection, enforced)  # a savepoint does not restore settings
                 raise
-            self.internal.execute(RELEASE)
+            self.internal_sql.execute(RELEASE_SAVEPOINT_SQL)
             self._has_savepoint = False
         else:
             self.authorizer.allows_savepoints = True
-            self._run_with_hooks(query)
-        mark_statements_changed(self.trace.finished)
+            self._run_with_write_hooks(query)
+        set_changed_database_flags(self.tracer.finished_statements)
 
     def _needs_savepoint(self, query: Query) -> bool:
         """Return whether the query needs a savepoint, because a failure could leave some of its changes.
@@ -838,16 +849,16 @@ class Engine:
         """
         if query.mode is not Mode.RUN or changes_rows(sql := query.statements[0].sql):
             return True
-        return self.watch_statement(sql) is not _NULL_CONTEXT
+        return self.extension_hooks_for_statement(sql) is not _NULL_CONTEXT
 
-    def _run_with_hooks(self, query: Query) -> None:
+    def _run_with_write_hooks(self, query: Query) -> None:
         """Run a query's statements.
 
         If an extension has `records_writes` set, they run in a transaction, between its `before_write` and
         `after_write`.
         """
         for extension in self._extensions:
-            if extension.records_writes and self._prepare_extensions():
+            if extension.records_writes and self._prepare_extensions_for_write():
                 break
         else:
             self._run_statements(query)
@@ -856,57 +867,59 @@ class Engine:
             self._notify_transaction_start()
         with self._ensure_transaction(query.statements[0].sql if query.statements else ""):
             self._run_statements(query)
-            self._flush_extensions()
+            self._flush_extension_writes()
 
     def _run_statements(self, query: Query) -> None:
         """Run the query's statements in the open transaction, or in autocommit mode if there is none."""
         if query.dialect is Dialect.D1:
-            self.trace.apply_d1_rules(self._d1_metadata, self._d1_limits)
+            self.tracer.apply_d1_rules(self._d1_metadata, self._d1_limits)
         if query.mode is Mode.MANY:
-            self._run_many(query.statements[0])
-            self.trace.row_number = 0  # a later failure is not caused by the last row
+            self._run_for_each_parameter_row(query.statements[0])
+            self.tracer.parameter_row_number = 0  # a later failure is not caused by the last row
             return
         for statement in query.statements:
             if statement.is_own:
-                self.trace.result_limits.apply_default_limits()
+                self.tracer.result_limits.apply_default_limits()
             if statement.batch_bytes and query.mode is Mode.RUN:
-                self.trace.select_first_batch = partial(self._batcher.first_batch, statement)
+                self.tracer.first_batch_filter = partial(self._result_batcher.yield_first_batch, statement)
             try:
                 if statement.raw_text:
-                    self._run_raw_text(statement)
+                    self._run_with_undecoded_text(statement)
                 elif statement.tables:
-                    self._run_with_tables(statement)
-                elif not self.trace.repeat(self.untraced_cursor, statement):
+                    self._run_and_append_table_rows(statement)
+                elif not self.tracer.run_cached_statement(self.untraced_cursor, statement):
                     self._run_uncached_statement(statement)
             except UnicodeDecodeError:
-                failed = self.trace.current
+                failed = self.tracer.current_statement
                 if query.dialect is not Dialect.D1 or failed is None or not can_be_subquery(statement.sql):
                     raise
-                self.trace.result_limits.uncount_rows(failed.rows)
-                self.trace.discard_current_statement()
-                self._run_with_custom_decoding(statement, decode_replacing)
+                self.tracer.result_limits.subtract_rows(failed.rows)
+                self.tracer.discard_current_statement()
+                self._run_with_custom_decoding(statement, decode_with_replacement)
 
-    def _run_with_tables(self, statement: Statement) -> None:
+    def _run_and_append_table_rows(self, statement: Statement) -> None:
         """Run a SELECT, and append all rows of the statement's tables to its result. See `Statement.tables`."""
 
         def sources() -> Iterator[Iterable[Row]]:
             yield selected
             for table in statement.tables:
                 yield [()]
-                yield self.untraced_cursor.execute(f"SELECT * FROM {quoted(table)}", can_cache=False)
+                yield self.untraced_cursor.execute(
+                    f"SELECT * FROM {quote_identifier(table)}", can_cache=False
+                )
 
-        self.trace.set_sql(statement.sql)
+        self.tracer.set_sql(statement.sql)
         selected = self._cursor.execute(statement.sql, statement.params, can_cache=False)
-        self.trace.collect_rows(chain.from_iterable(sources()))
-        self.trace.finish()
+        self.tracer.collect_rows(chain.from_iterable(sources()))
+        self.tracer.finish_statement()
 
-    def _run_raw_text(self, statement: Statement) -> None:
+    def _run_with_undecoded_text(self, statement: Statement) -> None:
         if can_be_subquery(statement.sql):
-            self._run_with_custom_decoding(statement, decode_bytewise)
+            self._run_with_custom_decoding(statement, decode_as_latin1)
             return
-        self.trace.select_first_batch = None
+        self.tracer.first_batch_filter = None
         self._run_uncached_statement(statement)
-        run = self.trace.finished[-1]
+        run = self.tracer.finished_statements[-1]
         run.rows = [*map(row_to_raw_text, run.rows)]
 
     def _run_with_custom_decoding(self, statement: Statement, decode: TextDecoder) -> None:
@@ -914,40 +927,45 @@ class Engine:
 
         A wrapper query selects the values as blobs. The original is only compiled, so that it passes the usual checks.
         """
-        trace = self.trace
+        trace = self.tracer
 
         def compile_only(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
             return trace.before_statement(cursor, sql, bindings) and not cursor.has_vdbe
 
         if self._is_reader:
-            self.internal.read_schema()
+            self.internal_sql.reload_schema_if_changed()
         trace.set_sql(statement.sql)
         probe = self.connection.cursor()
         probe.set_exec_trace(compile_only)
         try:
             probe.execute(statement.sql, statement.params, can_cache=False)
         except apsw.ExecTraceAbort:
-            if trace.current is None:  # the query is forwarded, or has exceeded its budget
+            if trace.current_statement is None:  # the query is forwarded, or has exceeded its budget
                 raise
-        if trace.current is not None:
-            sql = wrapped(trace.current.compiled.sql, len(trace.current.compiled.columns))
-            trace.collect_rows(
-                unwrapped(self.untraced_cursor.execute(sql, statement.params, can_cache=False), decode)
+        if trace.current_statement is not None:
+            sql = wrap_query_to_select_blobs(
+                trace.current_statement.compiled_statement.sql,
+                len(trace.current_statement.compiled_statement.columns),
             )
-        trace.finish()
+            trace.collect_rows(
+                decode_tagged_rows(
+                    self.untraced_cursor.execute(sql, statement.params, can_cache=False), decode
+                )
+            )
+        trace.finish_statement()
 
-    def _run_many(self, statement: Statement) -> None:
+    def _run_for_each_parameter_row(self, statement: Statement) -> None:
         """Run a statement with each parameter row. The single result has no rows and sums the changes."""
-        done = self.trace.finished
+        done = self.tracer.finished_statements
         for number, row in enumerate(statement.rows):
-            self.trace.row_number = number + 1
+            self.tracer.parameter_row_number = number + 1
             one = Statement(statement.sql, row)
-            if not self.trace.repeat(self.untraced_cursor, one):
+            if not self.tracer.run_cached_statement(self.untraced_cursor, one):
                 self._run_uncached_statement(one)
             done[0].rows.clear()
             if number:
-                done[0].add(done.pop())
-            elif self.trace.run_remaining_parameter_rows(self.untraced_cursor, statement):
+                done[0].add_counters(done.pop())
+            elif self.tracer.run_remaining_parameter_rows(self.untraced_cursor, statement):
                 return
 
     def _run_uncached_statement(self, statement: Statement) -> None:
@@ -955,35 +973,35 @@ class Engine:
         if self._is_reader:
             self._compile_and_run(statement)
         else:
-            with self.watch_statement(statement.sql):
+            with self.extension_hooks_for_statement(statement.sql):
                 self._compile_and_run(statement)
 
     def _compile_and_run(self, statement: Statement) -> None:
         sql, params = statement.sql, statement.params
         self._point_statements.is_schema_checked = False  # a schema change is never a cached statement
-        self.trace.set_sql(sql)
+        self.tracer.set_sql(sql)
         compiled = is_cacheable(sql)
         if self._is_reader and not compiled:  # a PRAGMA, maybe
-            self.internal.read_schema()
-        kept, before = compiled and are_params_cacheable(params), len(self.trace.finished)
-        self.authorizer.foreign_keys_value = None
-        self.trace.collect_rows(self._cursor.execute(sql, params, can_cache=kept))
+            self.internal_sql.reload_schema_if_changed()
+        kept, before = compiled and are_params_cacheable(params), len(self.tracer.finished_statements)
+        self.authorizer.foreign_keys_pragma_value = None
+        self.tracer.collect_rows(self._cursor.execute(sql, params, can_cache=kept))
         if self.in_transaction:
             self._apply_foreign_keys_pragma()
         # A comment that follows the statement has ended it already.
-        if self.trace.has_current_statement or len(self.trace.finished) == before:
-            self.trace.finish()
+        if self.tracer.has_current_statement or len(self.tracer.finished_statements) == before:
+            self.tracer.finish_statement()
         if compiled:
-            self.trace.refresh_columns(statement)
+            self.tracer.refresh_columns(statement)
         if kept:
-            self.trace.cache_last_statement()
+            self.tracer.cache_last_statement()
 
     def _apply_foreign_keys_pragma(self) -> None:
         """Apply the statement that just ran if it set `foreign_keys`, which SQLite ignores inside a transaction."""
-        value = self.authorizer.foreign_keys_value
+        value = self.authorizer.foreign_keys_pragma_value
         if value is None or is_pragma_value_on(value) == enforces_foreign_keys(self.connection):
             return
-        if not is_pragma_value_on(value) and (self._has_written or self.trace.wrote):
+        if not is_pragma_value_on(value) and (self._has_written or self.tracer.wrote):
             raise NotAllowed(
                 "PRAGMA foreign_keys=OFF after a write in the same transaction",
                 "Foreign keys are still on. Run the PRAGMA before the first write.",
@@ -991,56 +1009,61 @@ class Engine:
         enforce_foreign_keys(self.connection, is_pragma_value_on(value))
 
     def _run_script(self, script: str) -> None:
-        is_recorded = self._prepare_extensions()
-        if not (is_recorded or any(one.should_watch_script(script) for one in self._extensions)):
+        is_recorded = self._prepare_extensions_for_write()
+        if not (is_recorded or any(one.should_wrap_script_statements(script) for one in self._extensions)):
             self._run_sql(script)
             return
         self._point_statements.is_schema_checked = False
-        self.trace.set_sql(script)
+        self.tracer.set_sql(script)
         # SQLite would compile the next statement before the previous one is committed, and a PRAGMA acts at that time.
         for sql in _split_script(script):
             self._notify_transaction_start()
-            with self._ensure_transaction(sql) if is_recorded else _NULL_CONTEXT, self.watch_statement(sql):
-                self._run_traced(sql)
+            with (
+                self._ensure_transaction(sql) if is_recorded else _NULL_CONTEXT,
+                self.extension_hooks_for_statement(sql),
+            ):
+                self._run_on_traced_cursor(sql)
 
     def _run_sql(self, sql: str) -> None:
         """Run any number of statements without parameters."""
         self._point_statements.is_schema_checked = False
-        self.trace.set_sql(sql)
-        self._run_traced(sql)
+        self.tracer.set_sql(sql)
+        self._run_on_traced_cursor(sql)
 
-    def _run_traced(self, sql: str) -> None:
-        self.trace.collect_rows(self._cursor.execute(sql, can_cache=False))
-        if self.trace.has_current_statement:
-            self.trace.finish()
+    def _run_on_traced_cursor(self, sql: str) -> None:
+        self.tracer.collect_rows(self._cursor.execute(sql, can_cache=False))
+        if self.tracer.has_current_statement:
+            self.tracer.finish_statement()
 
     # Failures
 
     def _handle_failure(self, caught: Exception) -> Error | None:
-        if self.trace.mode is Mode.SCRIPT and self._is_next_statement_compile_error(caught):
-            self.trace.finish()
-        error, refusal = self._translate_error(caught), self.authorizer.refusal
-        if self.trace.row_number and isinstance(error, StatementError | ParameterError):
-            error = type(error)(f"row {self.trace.row_number}: {error.message}", *error.args[1:])
-        self.trace.discard_current_statement()
-        self._clean_up()
-        may_succeed_on_writer = isinstance(caught, apsw.Error) and isinstance(error, _FORWARDED_ERRORS)
-        if self._is_reader and not self._errors_are_final and may_succeed_on_writer:
-            self.trace.forward = True
+        if self.tracer.query_mode is Mode.SCRIPT and self._is_next_statement_compile_error(caught):
+            self.tracer.finish_statement()
+        error, refusal = self._translate_error(caught), self.authorizer.last_refusal_error
+        if self.tracer.parameter_row_number and isinstance(error, StatementError | ParameterError):
+            error = type(error)(f"row {self.tracer.parameter_row_number}: {error.message}", *error.args[1:])
+        self.tracer.discard_current_statement()
+        self._clean_up_after_failure()
+        may_succeed_on_writer = isinstance(caught, apsw.Error) and isinstance(
+            error, _ERRORS_FORWARDED_TO_PRIMARY
+        )
+        if self._is_reader and not self._never_forwards_errors and may_succeed_on_writer:
+            self.tracer.needs_writer = True
         elif self._is_primary_reader and isinstance(caught, apsw.ReadOnlyError):
             # A function or virtual table can write from within a statement that SQLite reports as read-only.
-            self.trace.forward = True
+            self.tracer.needs_writer = True
         return self._error_after_partial_commit(refusal or error)
 
     def _translate_error(self, caught: Exception) -> Error:
         if isinstance(caught, apsw.InterruptError):
-            return self.trace.deadline.error or Interrupted("the query")
+            return self.tracer.deadline.stop_error or Interrupted("the query")
         return translate_error(caught, self.path)
 
     def _is_next_statement_compile_error(self, caught: Exception) -> bool:
         """Return whether the error came from compiling the script's next statement, by compiling it again."""
-        rest = self.trace.remaining_sql()
-        if not self.trace.has_current_statement or not isinstance(caught, apsw.Error) or not rest.strip():
+        rest = self.tracer.remaining_sql()
+        if not self.tracer.has_current_statement or not isinstance(caught, apsw.Error) or not rest.strip():
             return False
         cursor = self.connection.cursor()
         cursor.set_exec_trace(_abort_statement)
@@ -1055,16 +1078,16 @@ class Engine:
 
         That is `PartlyApplied` if part of the query was committed, None if a whole batch was, and otherwise `error`.
         """
-        done = self.trace.finished
-        if self.trace.mode in (Mode.BATCH, Mode.MANY):
-            if self._commits.deliver_pending_commit():  # the error came after the commit
-                mark_statements_changed(done)
+        done = self.tracer.finished_statements
+        if self.tracer.query_mode in (Mode.BATCH, Mode.MANY):
+            if self._commit_notifier.deliver_pending_commit():  # the error came after the commit
+                set_changed_database_flags(done)
                 return None
             done.clear()
             return error
-        if self._commits.deliver_pending_commit():
+        if self._commit_notifier.deliver_pending_commit():
             kept = "The rows written before the failing row were committed, as OR FAIL specifies."
-        elif any(one.changed for one in done):
+        elif any(one.changed_database for one in done):
             kept = f"Statement {len(done) + 1} failed. The statements before it were committed."
         else:
             return error
@@ -1080,28 +1103,28 @@ class Engine:
         except apsw.Error as error:
             raise translate_error(error, self.path) from error
 
-    def _set_up(self) -> None:
+    def _configure_connection(self) -> None:
         connection = self.connection
         connection.set_authorizer(self.authorizer)
-        self.internal.execute_idempotent("PRAGMA synchronous=OFF")
+        self.internal_sql.execute_idempotent("PRAGMA synchronous=OFF")
         # This clears the WAL hook, so it comes first.
-        self.internal.execute_idempotent("PRAGMA wal_autocheckpoint=0")
-        connection.set_commit_hook(self._commits.on_commit_start)
-        connection.set_wal_hook(self._commits.on_wal_commit)
-        mode = self.internal.execute_idempotent("PRAGMA journal_mode")
-        if mode != [("wal",)] and not self._errors_are_final:
+        self.internal_sql.execute_idempotent("PRAGMA wal_autocheckpoint=0")
+        connection.set_commit_hook(self._commit_notifier.on_commit_start)
+        connection.set_wal_hook(self._commit_notifier.on_wal_commit)
+        mode = self.internal_sql.execute_idempotent("PRAGMA journal_mode")
+        if mode != [("wal",)] and not self._never_forwards_errors:
             connection.close(True)
             reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
             raise Corrupt("the database file", self.path, reason)
-        self._size = DatabaseSize(self.path, connection, self.internal, self._is_reader)
-        self.internal.execute_idempotent(
+        self._size = DatabaseSize(self.path, connection, self.internal_sql, self._is_reader)
+        self.internal_sql.execute_idempotent(
             f"PRAGMA max_page_count={limits.DATABASE_BYTES // self._size.page_bytes}"
         )
-        self._commits.on_frame_count = self._size.update_from_commit
+        self._commit_notifier.on_wal_frame_count = self._size.update_from_commit
 
     def _new_cursor(self) -> Cursor:
         cursor = self.connection.cursor()
-        cursor.set_exec_trace(self.trace.before_statement)
+        cursor.set_exec_trace(self.tracer.before_statement)
         return cursor
 
 

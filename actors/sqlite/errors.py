@@ -30,7 +30,7 @@ _READ_ERROR_CODES: Final = frozenset(
 )
 _DISK_ERRORS: Final = (apsw.FullError, apsw.IOError)
 _BUSY_ERRORS: Final = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.CantOpenError)
-_MEMORY_LIMIT_NAME: Final = "the memory that the statement needs"
+_MEMORY_LIMIT_DESCRIPTION: Final = "the memory that the statement needs"
 
 QUERY_ERRORS: Final = (apsw.Error, Error, UnicodeDecodeError, MemoryError)
 """The exceptions that a query's SQL, its values or the disk can cause. Any other exception is a bug in raylite."""
@@ -48,12 +48,12 @@ def translate_error(error: Exception, path: str) -> Error:
         case apsw.BindingsError():
             return ParameterError(str(error).rstrip(" .!").replace("  ", " "))
         case apsw.Error():
-            return _from_sqlite(error, path)
+            return _translate_sqlite_error(error, path)
         case _:
-            return out_of_memory(heap_limit_bytes())
+            return out_of_memory_error(heap_limit_bytes())
 
 
-def _from_sqlite(error: apsw.Error, path: str) -> Error:
+def _translate_sqlite_error(error: apsw.Error, path: str) -> Error:
     message, code = str(error), result_code(error)
     if isinstance(error, apsw.ConstraintError):
         return ConstraintError(message, code, -1)
@@ -63,7 +63,7 @@ def _from_sqlite(error: apsw.Error, path: str) -> Error:
     if isinstance(error, _CORRUPT_ERRORS) or code in _READ_ERROR_CODES:
         return Corrupt("the database file", path, message)
     if isinstance(error, apsw.NoMemError):
-        return out_of_memory(heap_limit_bytes())
+        return out_of_memory_error(heap_limit_bytes())
     if isinstance(error, _DISK_ERRORS):
         return StorageFull(f"the database file {path}", f"{message} (SQLite error code {code})")
     if isinstance(error, _BUSY_ERRORS):
@@ -88,15 +88,15 @@ def error_offset(error: apsw.Error) -> int:
     return offset
 
 
-def out_of_memory(limit_bytes: int) -> LimitExceeded:
+def out_of_memory_error(limit_bytes: int) -> LimitExceeded:
     """Return the error for a statement that ran out of memory.
 
     Clients do not retry it, because the statement needs as much memory on any other node.
     """
     advice = "Process fewer or smaller rows in each statement."
-    return LimitExceeded(_MEMORY_LIMIT_NAME, limit_bytes, limit_bytes, "bytes or more", advice)
+    return LimitExceeded(_MEMORY_LIMIT_DESCRIPTION, limit_bytes, limit_bytes, "bytes or more", advice)
 
 
 def is_out_of_memory(error: Error | None) -> bool:
     """Return whether the error says that a statement ran out of memory."""
-    return isinstance(error, LimitExceeded) and error.what == _MEMORY_LIMIT_NAME
+    return isinstance(error, LimitExceeded) and error.what == _MEMORY_LIMIT_DESCRIPTION

@@ -8,33 +8,35 @@ from raylite.policies.errors import Error
 from raylite.policies.query import Query, Rows
 
 
-class Execution(msgspec.Struct, frozen=True):
-    """The results or the error of one query. If `forward` or `slow_sql` is set, the other fields are meaningless.
+class ExecutionResult(msgspec.Struct, frozen=True):
+    """The results or the error of one query.
+
+    If `needs_writer` or `over_budget_sql` is set, the other fields are meaningless.
 
     Attributes:
         results: One `Rows` for each statement that succeeded. Empty for a failed batch.
         wrote: Whether any statement was not read-only.
         error: The error that ended the query.
-        forward: Whether this reader cannot run the query, so that the writer must run all of it.
-        slow_sql: The SQL of a read that exceeded its time budget. The query must restart on another connection.
-        cursor: The id of the cursor that holds the later rows, if `results` has only the first batch.
+        needs_writer: Whether this reader cannot run the query, so that the writer must run all of it.
+        over_budget_sql: The SQL of a read that exceeded its time budget. The query must restart on another connection.
+        cursor_id: The id of the cursor that holds the later rows, if `results` has only the first batch.
     """
 
     results: list[Rows]
     wrote: bool
     error: Error | None = None
-    forward: bool = False
-    slow_sql: str = ""
-    cursor: str = ""
+    needs_writer: bool = False
+    over_budget_sql: str = ""
+    cursor_id: str = ""
 
 
 class GroupRolledBack(Exception):
     """A group commit was rolled back, so none of its queries took effect.
 
     Attributes:
-        query: The query that caused the rollback, if one did.
+        failed_query: The query that caused the rollback, if one did.
     """
 
     def __init__(self, query: Query | None) -> None:
         super().__init__("the group commit was rolled back")
-        self.query = query
+        self.failed_query = query

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 import apsw
 
 
-class Extension:
+class EngineExtension:
     """The base class through which a feature, such as the change feed, hooks into one `Engine`.
 
     Every hook does nothing by default, and runs on the engine's thread.
@@ -29,25 +29,25 @@ class Extension:
     def before_write(self) -> None:
         """Prepare for statements that may write, and bring `records_writes` up to date."""
 
-    def on_transaction(self) -> None:
+    def on_transaction_start(self) -> None:
         """Handle the start of a client's transaction. Several of them can share one SQLite transaction."""
 
     def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
         """Inspect a client's statement before it runs, if it changes the schema or names an internal object."""
 
-    def should_watch_statement(self, sql: str) -> bool:
-        """Return whether a statement must run inside `around_statement`. This is never asked for a cached statement."""
+    def should_wrap_statement(self, sql: str) -> bool:
+        """Return whether a statement must run inside `wrap_statement`. This is never asked for a cached statement."""
         return False
 
-    def should_watch_script(self, sql: str) -> bool:
-        """Return whether a script may contain a statement that needs `around_statement`.
+    def should_wrap_script_statements(self, sql: str) -> bool:
+        """Return whether a script may contain a statement that needs `wrap_statement`.
 
         The engine then runs the script one statement at a time.
         """
         return False
 
-    def around_statement(self, sql: str) -> AbstractContextManager[None]:
-        """Return a context manager to run around a statement that `should_watch_statement` selected.
+    def wrap_statement(self, sql: str) -> AbstractContextManager[None]:
+        """Return a context manager to run around a statement that `should_wrap_statement` selected.
 
         If it raises, the statement is rolled back.
         """

@@ -34,11 +34,13 @@ _FOLDING_AGGREGATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "bit_xor": lambda result, value: result ^ value,
 }
 """Django's aggregate functions by name, each with the function that combines the result so far with the next value."""
-_LENGTH_FUNCTIONS: Final = frozenset(("lpad", "repeat", "rpad"))
+_FUNCTIONS_WITH_LENGTH_ARGUMENT: Final = frozenset(("lpad", "repeat", "rpad"))
 """Functions whose argument sets the length of the result. Without a limit, Python would use up all memory."""
-_SCHEMA_SAFE_FLAGS: Final = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
+_DETERMINISTIC_INNOCUOUS_FLAGS: Final = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
 """Flags that allow a function in a schema, even in an untrusted one."""
-_REGEX_ONLY_SYNTAX: Final = re.compile(r"(?P<escape>\\N\{[^}]*\}|\\.)|\{(?!\d*,?\d*\})|\[\[(?=:)", re.DOTALL)
+_SYNTAX_SPECIAL_IN_REGEX_MODULE: Final = re.compile(
+    r"(?P<escape>\\N\{[^}]*\}|\\.)|\{(?!\d*,?\d*\})|\[\[(?=:)", re.DOTALL
+)
 """Matches syntax that is literal in `re` but special in `regex`: the braces of fuzzy matching, and POSIX classes."""
 _REGEX_GROUP_PATTERN: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|\(|(?P<end>\)\{?)", re.DOTALL)
 """Matches the parentheses of groups. It also consumes escapes and character classes, whose parentheses are literal."""
@@ -54,7 +56,7 @@ class _Variance:
     """
 
     def __init__(self, *, sample: bool, root: bool) -> None:
-        self._bessel_correction, self._power = int(sample), 0.5 if root else 1.0
+        self._bessel_correction, self._result_exponent = int(sample), 0.5 if root else 1.0
         self._count, self._mean, self._sum_of_squared_deviations = 0, 0.0, 0.0
 
     def step(self, value: Any) -> None:
@@ -69,7 +71,7 @@ class _Variance:
     def final(self) -> float | None:
         """Return the result, or None if there were too few values."""
         count = self._count - self._bessel_correction
-        return (self._sum_of_squared_deviations / count) ** self._power if count > 0 else None
+        return (self._sum_of_squared_deviations / count) ** self._result_exponent if count > 0 else None
 
 
 class _FoldingAggregate:
@@ -101,10 +103,13 @@ def add_functions(connection: Connection) -> None:
     """Register all of this module's SQL functions on a connection."""
     for name, count in _DJANGO_SCALAR_ARGUMENT_COUNTS.items():
         connection.create_scalar_function(
-            name, partial(_call_within_limits, name), count, flags=_SCHEMA_SAFE_FLAGS
+            name, partial(_call_django_with_size_limit, name), count, flags=_DETERMINISTIC_INNOCUOUS_FLAGS
         )
     connection.create_scalar_function(
-        "django_regexp", partial(_call_as_sql_function, _regexp_matches), 2, flags=_SCHEMA_SAFE_FLAGS
+        "django_regexp",
+        partial(_call_as_sql_function, _regexp_matches),
+        2,
+        flags=_DETERMINISTIC_INNOCUOUS_FLAGS,
     )
     connection.create_scalar_function("rand", random.random, 0)
     connection.create_scalar_function("uuid4", lambda: str(uuid4()), 0)
@@ -121,12 +126,12 @@ def add_functions(connection: Connection) -> None:
 @cache
 def _django_functions() -> dict[str, Callable[..., Any]]:
     """Return the scalar functions that Django registers on a `sqlite3` connection, by name."""
-    collector = _FunctionCollector()
+    collector = _DjangoFunctionCollector()
     importlib.import_module("django.db.backends.sqlite3._functions").register(collector)
     return collector.functions
 
 
-class _FunctionCollector:
+class _DjangoFunctionCollector:
     """A stand-in for a `sqlite3` connection that collects the functions which Django registers."""
 
     def __init__(self) -> None:
@@ -147,16 +152,16 @@ class _FunctionCollector:
         return typed_connection(apsw.Connection(":memory:")).execute(sql)
 
 
-def _call_within_limits(name: str, *values: Any) -> Any:
-    if name in _LENGTH_FUNCTIONS:
+def _call_django_with_size_limit(name: str, *values: Any) -> Any:
+    if name in _FUNCTIONS_WITH_LENGTH_ARGUMENT:
         count = max([one for one in values if isinstance(one, int)], default=0)
         longest = max([len(one) for one in values if isinstance(one, str | bytes)], default=0)
         if count * longest > limits.VALUE_BYTES:
             raise apsw.TooBigError("string or blob too big")
-    return _call_as_sql_function(_call_django, name, *values)
+    return _call_as_sql_function(_call_django_function, name, *values)
 
 
-def _call_django(name: str, *values: Any) -> Any:
+def _call_django_function(name: str, *values: Any) -> Any:
     return _django_functions()[name](*values)
 
 
@@ -167,21 +172,21 @@ def _regexp_matches(text: object, pattern: str | None) -> bool | None:
     """
     if text is None or pattern is None:
         return None
-    if len(pattern) > limits.PATTERN_CHARACTERS:
-        raise ValueError(f"a regular expression can have at most {limits.PATTERN_CHARACTERS} characters")
-    if _repeat_depth(pattern) > limits.PATTERN_DEPTH:
+    if len(pattern) > limits.MAX_REGEX_CHARACTERS:
+        raise ValueError(f"a regular expression can have at most {limits.MAX_REGEX_CHARACTERS} characters")
+    if _regex_repeat_nesting_depth(pattern) > limits.MAX_REGEX_NESTING_DEPTH:
         raise ValueError(
-            f"a regular expression can nest at most {limits.PATTERN_DEPTH} groups that have a repeat count"
+            f"a regular expression can nest at most {limits.MAX_REGEX_NESTING_DEPTH} groups that have a repeat count"
         )
     re.compile(pattern)  # reject the patterns that `re` rejects
     search: Callable[..., object] = importlib.import_module("regex").search
-    escaped = _REGEX_ONLY_SYNTAX.sub(
+    escaped = _SYNTAX_SPECIAL_IN_REGEX_MODULE.sub(
         lambda match: match["escape"] or f"{match[0][:-1]}\\{match[0][-1]}", pattern
     )
     return search(escaped, str(text), timeout=limits.PATTERN_SECONDS) is not None
 
 
-def _repeat_depth(pattern: str) -> int:
+def _regex_repeat_nesting_depth(pattern: str) -> int:
     """Return how deeply a regular expression nests groups that have a repeat count, such as `(…){2,9}`.
 
     Each level multiplies the size of its content.

@@ -16,14 +16,14 @@ from raylite.actors.sqlite.authorizer import (
 from raylite.policies.query import Value
 
 _MAX_ATTEMPTS: Final = 3
-_MEMORY_PAUSE_SECONDS: Final = 0.05
+_OUT_OF_MEMORY_RETRY_SECONDS: Final = 0.05
 _CACHE_KEY_SECRET: Final = secrets.token_hex(8)
 """A random token that keeps a user's SQL from matching an internal statement in the statement cache."""
-BEGIN: Final = f"BEGIN IMMEDIATE -- {_CACHE_KEY_SECRET}"
-COMMIT: Final = f"COMMIT -- {_CACHE_KEY_SECRET}"
-SAVEPOINT: Final = f"SAVEPOINT s_{_CACHE_KEY_SECRET}"
-RELEASE: Final = f"RELEASE s_{_CACHE_KEY_SECRET}"
-ROLLBACK_TO: Final = f"ROLLBACK TO s_{_CACHE_KEY_SECRET}"
+BEGIN_SQL: Final = f"BEGIN IMMEDIATE -- {_CACHE_KEY_SECRET}"
+COMMIT_SQL: Final = f"COMMIT -- {_CACHE_KEY_SECRET}"
+SAVEPOINT_SQL: Final = f"SAVEPOINT s_{_CACHE_KEY_SECRET}"
+RELEASE_SAVEPOINT_SQL: Final = f"RELEASE s_{_CACHE_KEY_SECRET}"
+ROLLBACK_TO_SAVEPOINT_SQL: Final = f"ROLLBACK TO s_{_CACHE_KEY_SECRET}"
 BEGIN_SUBTRANSACTION_SQL: Final = f"SAVEPOINT c_{_CACHE_KEY_SECRET}"
 RELEASE_SUBTRANSACTION_SQL: Final = f"RELEASE c_{_CACHE_KEY_SECRET}"
 ROLLBACK_SUBTRANSACTION_SQL: Final = f"ROLLBACK TO c_{_CACHE_KEY_SECRET}"
@@ -33,10 +33,10 @@ SCHEMA_VERSION_SQL: Final = f"PRAGMA schema_version -- {_CACHE_KEY_SECRET}"
 _RELOAD_SCHEMA_SQL: Final = f"SELECT 1 FROM sqlite_schema LIMIT 0 -- {_CACHE_KEY_SECRET}"
 _CACHEABLE_STATEMENTS: Final = frozenset(
     (
-        BEGIN,
-        COMMIT,
-        SAVEPOINT,
-        RELEASE,
+        BEGIN_SQL,
+        COMMIT_SQL,
+        SAVEPOINT_SQL,
+        RELEASE_SAVEPOINT_SQL,
         PAGE_COUNT_SQL,
         FREELIST_COUNT_SQL,
         SCHEMA_VERSION_SQL,
@@ -46,7 +46,9 @@ _CACHEABLE_STATEMENTS: Final = frozenset(
 
 
 def make_cacheable(sql: str) -> str:
-    """Return the SQL with a secret comment that no user can send, so that `InternalSql.execute_with` may cache it."""
+    """Return the SQL with a secret comment that no user can send, so that `InternalSql.execute_with_params` may cache
+    it.
+    """
     return f"{sql} -- {_CACHE_KEY_SECRET}"
 
 
@@ -68,7 +70,7 @@ class InternalSql:
         finally:
             self._authorizer.is_bypassed = False
 
-    def execute_with(self, sql: str, *params: Value) -> list[Row]:
+    def execute_with_params(self, sql: str, *params: Value) -> list[Row]:
         """Run a statement with parameters and return its rows. It is cached if it comes from `make_cacheable`."""
         self._authorizer.is_bypassed = True
         try:
@@ -87,10 +89,10 @@ class InternalSql:
             except apsw.InterruptError:
                 continue
             except (apsw.NoMemError, MemoryError):
-                machine.here.sleep(_MEMORY_PAUSE_SECONDS)
+                machine.current_machine.sleep(_OUT_OF_MEMORY_RETRY_SECONDS)
         return self.execute(sql)
 
-    def opcodes(self, sql: str, params: Row) -> list[str]:
+    def explain_opcodes(self, sql: str, params: Row) -> list[str]:
         """Return the opcodes of a statement that has already passed the authorizer, without running it."""
         self._authorizer.is_bypassed = True
         try:
@@ -100,7 +102,7 @@ class InternalSql:
         finally:
             self._authorizer.is_bypassed = False
 
-    def read_schema(self) -> None:
+    def reload_schema_if_changed(self) -> None:
         """Reload the schema if another connection changed it. Some PRAGMAs do not do this themselves."""
         self.execute_idempotent(_RELOAD_SCHEMA_SQL)
 
@@ -110,7 +112,7 @@ class InternalSql:
         assert isinstance(value, int)
         return value
 
-    def restore_settings(self) -> None:
+    def reset_pragmas(self) -> None:
         """Reset every setting that a user's PRAGMA can change."""
         for statement in RESET_SETTINGS_STATEMENTS:
             self.execute_idempotent(statement)

@@ -19,19 +19,19 @@ from raylite.policies.lru import SqlCache
 from raylite.policies.query import Statement
 from raylite.policies.sql.validation import are_params_cacheable
 
-_UNBOUNDED_OPCODE: Final = re.compile(
+_UNBOUNDED_WORK_OPCODE_PATTERN: Final = re.compile(
     r"Next|Prev|Program|Func|Gosub|Yield|RowSet|Sorter|Ephemeral|Autoindex|^Count|^Clear|^V[A-Z]"
 )
 _MAX_SQL_CHARACTERS: Final = 1000
 
 
 class _PlanKind(enum.Enum):
-    RAN_ONCE = enum.auto()
-    POINT = enum.auto()
-    OTHER = enum.auto()
+    NOT_YET_INSPECTED = enum.auto()
+    POINT_STATEMENT = enum.auto()
+    POSSIBLY_UNBOUNDED = enum.auto()
 
 
-class PointStatements:
+class PointStatementDetector:
     """Recognizes point statements, which touch a fixed number of rows, on one connection.
 
     Only the thread that is using the connection may call these methods.
@@ -42,42 +42,45 @@ class PointStatements:
 
     def __init__(self, internal: InternalSql) -> None:
         self._internal_sql = internal
-        self._plans: SqlCache[_PlanKind] = SqlCache(limits.SQL_CACHE_ENTRIES)
+        self._plan_kinds_by_sql: SqlCache[_PlanKind] = SqlCache(limits.SQL_CACHE_ENTRIES)
         self._schema_version = -1
         self.is_schema_checked = False
 
-    def contains(self, statement: Statement) -> bool:
+    def is_point_statement(self, statement: Statement) -> bool:
         """Return whether the statement is known to touch only a fixed number of rows under the current schema."""
-        if self._plans.get(statement.sql) is not _PlanKind.POINT or not are_params_cacheable(
-            statement.params
-        ):
+        if self._plan_kinds_by_sql.get(
+            statement.sql
+        ) is not _PlanKind.POINT_STATEMENT or not are_params_cacheable(statement.params):
             return False
         try:
             return not self._reset_if_schema_changed()
         except apsw.Error:  # running the statement will report it
             return False
 
-    def record_run(self, statement: Statement) -> None:
+    def record_successful_run(self, statement: Statement) -> None:
         """Record that a statement ran successfully.
 
         Its bytecode is inspected only after the second execution, so one-off SQL costs nothing.
         """
         sql = statement.sql
-        plan = self._plans.get(sql)
+        plan = self._plan_kinds_by_sql.get(sql)
         if plan is None:
             if len(sql) <= _MAX_SQL_CHARACTERS and is_cacheable(sql):
-                self._plans.put(sql, _PlanKind.RAN_ONCE)
-        elif plan is _PlanKind.RAN_ONCE:
+                self._plan_kinds_by_sql.put(sql, _PlanKind.NOT_YET_INSPECTED)
+        elif plan is _PlanKind.NOT_YET_INSPECTED:
             try:
                 self._reset_if_schema_changed()
-                opcodes = self._internal_sql.opcodes(sql, statement.params)
+                opcodes = self._internal_sql.explain_opcodes(sql, statement.params)
             except apsw.Error:
                 return
             except UnicodeDecodeError:  # EXPLAIN shows a blob literal as text
-                self._plans.put(sql, _PlanKind.OTHER)
+                self._plan_kinds_by_sql.put(sql, _PlanKind.POSSIBLY_UNBOUNDED)
                 return
-            self._plans.put(
-                sql, _PlanKind.OTHER if any(map(_UNBOUNDED_OPCODE.search, opcodes)) else _PlanKind.POINT
+            self._plan_kinds_by_sql.put(
+                sql,
+                _PlanKind.POSSIBLY_UNBOUNDED
+                if any(map(_UNBOUNDED_WORK_OPCODE_PATTERN.search, opcodes))
+                else _PlanKind.POINT_STATEMENT,
             )
 
     def _reset_if_schema_changed(self) -> bool:
@@ -87,5 +90,5 @@ class PointStatements:
         self.is_schema_checked = True
         if version == self._schema_version:
             return False
-        self._plans, self._schema_version = SqlCache(limits.SQL_CACHE_ENTRIES), version
+        self._plan_kinds_by_sql, self._schema_version = SqlCache(limits.SQL_CACHE_ENTRIES), version
         return True

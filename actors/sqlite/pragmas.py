@@ -54,7 +54,7 @@ def is_pragma_value_on(value: str) -> bool:
     return bool(_set_and_read_pragma(FOREIGN_KEYS, value))
 
 
-def milliseconds(value: str) -> int:
+def parse_busy_timeout_ms(value: str) -> int:
     """Return the number that SQLite reads from a value of `PRAGMA busy_timeout`."""
     return _set_and_read_pragma("busy_timeout", value)
 

@@ -8,7 +8,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, Row
-from raylite.actors.sqlite.deadline import Deadline
+from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.statement_cache import CompiledStatement
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -22,7 +22,7 @@ _MIN_ROW_BYTES: Final = 128
 """The minimum size that is charged for a row in a result batch. Python needs about this much memory for any row."""
 _STATEMENT_OVERHEAD_BYTES: Final = 256
 """The size charged for each statement of a script, in addition to its rows."""
-_UNCOUNTED_COLUMN_NAME_CHARACTERS: Final = 4096
+_COLUMN_NAME_ALLOWANCE_CHARACTERS: Final = 4096
 """Column names count toward the result size once their total length exceeds this."""
 _WIDE_RESULT_COLUMNS: Final = 32
 """The number of result columns above which the size limit of each value is lowered."""
@@ -39,17 +39,17 @@ class ResultLimits:
         has_many_columns: Whether the limit for each value is lowered.
     """
 
-    def __init__(self, connection: Connection, deadline: Deadline, config: Config) -> None:
+    def __init__(self, connection: Connection, deadline: QueryDeadline, config: Config) -> None:
         self._connection, self._deadline, self._config = connection, deadline, config
         self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
-        self.rows = self.bytes = self._name_bytes_per_row = 0
+        self.rows = self.bytes = self._column_name_bytes_per_row = 0
         self._is_d1 = self.has_many_columns = False
 
     def start(self) -> None:
         """Reset the counts for a new query."""
         if self.has_many_columns:  # the previous query failed before it returned rows
-            self.restore_value_limit()
-        self.rows = self.bytes = self._name_bytes_per_row = 0
+            self.restore_value_size_limit()
+        self.rows = self.bytes = self._column_name_bytes_per_row = 0
         self._max_rows, self._max_bytes, self._is_d1 = (
             self._config.result_rows,
             self._config.result_bytes,
@@ -66,11 +66,11 @@ class ResultLimits:
         rows = max(1, batch_bytes // _MIN_ROW_BYTES)
         return min(rows, self._max_rows), max(1, min(batch_bytes, self._max_bytes // 2))
 
-    def uncount_rows(self, rows: Iterable[Row]) -> None:
+    def subtract_rows(self, rows: Iterable[Row]) -> None:
         """Subtract these rows from the result's row and byte counts, because their statement will be run again."""
         for row in rows:
             self.rows -= 1
-            self.bytes -= row_bytes(row) + self._name_bytes_per_row
+            self.bytes -= row_bytes(row) + self._column_name_bytes_per_row
 
     def apply_default_limits(self) -> None:
         """Raise the current query's result limits to at least the defaults, because raylite itself sent the query."""
@@ -93,17 +93,17 @@ class ResultLimits:
         SQLite can share one value between columns, but Python copies it for each. A row is allocated before it can
         be counted, so SQLite must enforce a limit that makes it fit in memory.
         """
-        count, names = len(compiled.columns), compiled.name_characters
-        self._name_bytes_per_row = 0
+        count, names = len(compiled.columns), compiled.column_name_characters
+        self._column_name_bytes_per_row = 0
         if (
             count <= _WIDE_RESULT_COLUMNS
-            and names <= _UNCOUNTED_COLUMN_NAME_CHARACTERS
+            and names <= _COLUMN_NAME_ALLOWANCE_CHARACTERS
             and not self.has_many_columns
         ):
             return
         self.has_many_columns = count > _WIDE_RESULT_COLUMNS
         if self._is_d1:  # D1's responses repeat the names in every row
-            self._name_bytes_per_row = names
+            self._column_name_bytes_per_row = names
         most = (
             max(1 << 20, _WIDE_RESULT_COLUMNS * limits.VALUE_BYTES // count)
             if self.has_many_columns
@@ -117,7 +117,7 @@ class ResultLimits:
     def add_row(self, row: Row) -> None:
         """Count one row of the running statement."""
         self.rows += 1
-        self.bytes += row_bytes(row) + self._name_bytes_per_row
+        self.bytes += row_bytes(row) + self._column_name_bytes_per_row
         if self.bytes > self._max_bytes:
             self._deadline.interrupt(self._too_large_error())
         elif self.rows > self._max_rows:
@@ -125,7 +125,7 @@ class ResultLimits:
                 LimitExceeded("the result", self.rows, self._max_rows, "rows", _RESULT_LIMIT_ADVICE)
             )
 
-    def restore_value_limit(self) -> None:
+    def restore_value_size_limit(self) -> None:
         """Restore SQLite's limit on the size of a value, which was lowered for a result with many columns."""
         self.has_many_columns = False
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, limits.ROW_BYTES)

@@ -35,12 +35,12 @@ _SCHEMA_ROW_ESTIMATES: Final[dict[tuple[str, str], tuple[int, int]]] = {
 """How many rows of `sqlite_schema` each kind of CREATE and DROP statement usually reads and writes."""
 
 
-def reads_rows(sql: str, readonly: bool) -> bool:
+def statement_reads_rows(sql: str, readonly: bool) -> bool:
     """Return whether a statement reads table rows: a read with FROM, or an UPDATE or DELETE with WHERE."""
     return bool(_FROM_KEYWORD_PATTERN.search(sql) if readonly else _WRITE_WITH_WHERE_PATTERN.match(sql))
 
 
-def estimate_rows(
+def estimate_rows_read_and_written(
     compiled: CompiledStatement, scanned: int, returned: int, changes: int, own_changes: int
 ) -> tuple[int, int | None]:
     """Return `rows_read` and `rows_written` for a finished statement.
@@ -56,6 +56,6 @@ def estimate_rows(
         return max(1, scanned, returned) if compiled.reads_rows else 0, 0
     match = _CREATE_OR_DROP_PATTERN.match(compiled.sql) if compiled.changes_schema else None
     read, written = (0, None) if match is None else _SCHEMA_ROW_ESTIMATES[match[1].upper(), match[2].upper()]
-    if changes or compiled.counts_changes:
+    if changes or compiled.has_exact_change_count:
         written = changes
     return max(read, scanned, max(1, own_changes) if compiled.reads_rows else 0), written

@@ -19,7 +19,7 @@ from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.status import FileCheck
+from raylite.policies.status import DatabaseFileCheck
 
 _PAGES_PER_BACKUP_STEP: Final = 256
 _CLOSE_POLL_SECONDS: Final = 0.01
@@ -34,7 +34,7 @@ class Snapshot:
     One thread at a time may use it.
 
     Attributes:
-        size: The size of the database in bytes.
+        size_bytes: The size of the database in bytes.
         is_open: Whether the snapshot still holds its state.
     """
 
@@ -54,10 +54,10 @@ class Snapshot:
             most_wal_bytes: The size of the WAL at which a copy is aborted.
         """
         self.is_open = False
-        self._database, self._first_page, self._get_wal_bytes = database, first_page, wal_bytes
+        self._database_path, self._first_page, self._get_wal_bytes = database, first_page, wal_bytes
         self._max_wal_bytes = most_wal_bytes
         self._connection_lock = threading.Lock()  # never waited for
-        self._is_closed = False
+        self._is_connection_closed = False
         try:
             self._connection = apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READONLY)
         except apsw.Error as error:
@@ -67,7 +67,7 @@ class Snapshot:
             self._connection.set_busy_timeout(1000)
             view = typed_connection(self._connection)
             view.execute("BEGIN")
-            self.size = PAGE_SIZE * _select_integer(view, "PRAGMA page_count")
+            self.size_bytes = PAGE_SIZE * _select_integer(view, "PRAGMA page_count")
         except apsw.Error as error:
             self.close()
             raise translate_error(error, str(database)) from error
@@ -79,17 +79,19 @@ class Snapshot:
         `on_progress` receives the bytes copied so far, and may raise to abort. Raises the constructor's errors, and
         `Overloaded` if concurrent writes grow the WAL to its limit. After an error, `target` is unusable.
         """
-        self._copy(target, on_progress)
+        self._copy_pages_and_close(target, on_progress)
         _write_at_offset(target, _FORMAT_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_VERSIONS)
 
     def clone(self, target: Path) -> None:
         """Copy the database to `target` byte for byte, and close the snapshot. Blocks, and raises as `copy` does."""
         assert self._first_page is not None, "a snapshot to be cloned is taken with page 1"
-        self._copy(target, lambda _: None)
+        self._copy_pages_and_close(target, lambda _: None)
         _write_at_offset(target, 0, self._first_page)
 
-    def _copy(self, target: Path, on_progress: Callable[[int], None]) -> None:
-        closed = Unreachable(f"cannot copy the database file {self._database}", "the file is being closed")
+    def _copy_pages_and_close(self, target: Path, on_progress: Callable[[int], None]) -> None:
+        closed = Unreachable(
+            f"cannot copy the database file {self._database_path}", "the file is being closed"
+        )
 
         def check_progress(size: int) -> None:
             if not self.is_open:
@@ -97,7 +99,7 @@ class Snapshot:
             if self._get_wal_bytes() >= self._max_wal_bytes:
                 limit = self._max_wal_bytes
                 what = (
-                    f"copying the database file {self._database} was aborted, "
+                    f"copying the database file {self._database_path} was aborted, "
                     f"because concurrent writes grew its WAL to {limit:,} bytes"
                 )
                 raise Overloaded(what, limit, "Try again when the database receives fewer writes.")
@@ -124,30 +126,30 @@ class Snapshot:
         if self._connection_lock.acquire(blocking=False):
             try:
                 self._connection.close(True)
-                self._is_closed = True
+                self._is_connection_closed = True
             finally:
                 self._connection_lock.release()
 
     @property
-    def is_closed(self) -> bool:
+    def is_connection_closed(self) -> bool:
         """Whether the SQLite connection is closed. If a copy was running, this becomes True some time after `close`."""
-        return self._is_closed
+        return self._is_connection_closed
 
 
-class Snapshots:
+class OpenSnapshots:
     """The snapshots of one database file. One thread at a time may call `add` or `close`."""
 
     def __init__(self) -> None:
         self._snapshots: list[Snapshot] = []
 
     @property
-    def any_open(self) -> bool:
+    def has_open_snapshot(self) -> bool:
         """Whether any snapshot is still open, which keeps the WAL from restarting."""
         return any(one.is_open for one in self._snapshots)
 
     def add(self, snapshot: Snapshot) -> Snapshot:
         """Remember a snapshot, and return it."""
-        self._snapshots = [*(one for one in self._snapshots if not one.is_closed), snapshot]
+        self._snapshots = [*(one for one in self._snapshots if not one.is_connection_closed), snapshot]
         return snapshot
 
     def close(self) -> None:
@@ -158,8 +160,8 @@ class Snapshots:
         """
         for snapshot in self._snapshots:
             snapshot.close()
-            while not snapshot.is_closed:
-                machine.here.sleep(_CLOSE_POLL_SECONDS)
+            while not snapshot.is_connection_closed:
+                machine.current_machine.sleep(_CLOSE_POLL_SECONDS)
                 snapshot.close()
 
 
@@ -188,7 +190,7 @@ def _select_integer(connection: Connection, sql: str) -> int:
     raise AssertionError(f"{sql} returns a number")
 
 
-def check_file(engine: Engine, actor: str, region: str, position: Bookmark) -> FileCheck:
+def check_database_file(engine: Engine, actor: str, region: str, position: Bookmark) -> DatabaseFileCheck:
     """Return the digest and the integrity check of a primary's or replica's file, which must be at `position`."""
-    pages, digest = engine.digest()
-    return FileCheck(actor, region, str(position), pages, digest, tuple(engine.integrity_check()))
+    pages, digest = engine.compute_digest()
+    return DatabaseFileCheck(actor, region, str(position), pages, digest, tuple(engine.integrity_check()))

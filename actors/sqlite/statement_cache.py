@@ -17,8 +17,8 @@ class CompiledStatement(msgspec.Struct, frozen=True):
         readonly: Whether it leaves the database unchanged.
         changes_schema: Whether it is a schema statement.
         reads_rows: Whether it must read the rows that it returns or changes.
-        counts_changes: Whether SQLite's change counter covers everything that it writes.
-        name_characters: The total length of the column names.
+        has_exact_change_count: Whether SQLite's change counter covers everything that it writes.
+        column_name_characters: The total length of the column names.
     """
 
     sql: str
@@ -26,8 +26,8 @@ class CompiledStatement(msgspec.Struct, frozen=True):
     readonly: bool
     changes_schema: bool
     reads_rows: bool
-    counts_changes: bool
-    name_characters: int
+    has_exact_change_count: bool
+    column_name_characters: int
 
 
 class StatementCache(dict[str, CompiledStatement]):
@@ -43,7 +43,7 @@ class StatementCache(dict[str, CompiledStatement]):
     def add(self, sql: str, compiled: CompiledStatement) -> None:
         """Cache a statement that APSW has just cached, if it is a short query or row change."""
         # A REINDEX with nothing to do is read-only and has no columns, but may write the next time.
-        is_plain = compiled.counts_changes and (compiled.columns or not compiled.readonly)
+        is_plain = compiled.has_exact_change_count and (compiled.columns or not compiled.readonly)
         if is_plain and len(sql) <= limits.CACHED_SQL_CHARACTERS:
             if len(self) >= self._capacity:
                 self.clear()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raylite.actors.sqlite.apsw_types import Row
-from raylite.actors.sqlite.row_estimates import estimate_rows
+from raylite.actors.sqlite.row_estimates import estimate_rows_read_and_written
 from raylite.actors.sqlite.statement_cache import CompiledStatement
 from raylite.policies.query import Rows, StatementMeta
 
@@ -17,47 +17,65 @@ class StatementRun:
     """
 
     __slots__ = (
-        "changed", "changes", "compiled", "duration", "last_row_id", "own_changes", "rows", "scanned_rows", "size",
-        "started",
+        "changed_database",
+        "compiled_statement",
+        "database_bytes_after",
+        "directly_changed_rows",
+        "duration_seconds",
+        "last_row_id",
+        "rows",
+        "scanned_rows",
+        "started_at",
+        "total_changed_rows",
     )  # fmt: skip
 
     def __init__(self, compiled: CompiledStatement, started: float, changes: int) -> None:
-        self.compiled, self.started, self.changes = compiled, started, changes
+        self.compiled_statement, self.started_at, self.total_changed_rows = compiled, started, changes
         self.rows: list[Row] = []
-        self.changed = False
-        self.scanned_rows = self.last_row_id = self.own_changes = 0
-        self.size: int | None = None
-        self.duration = 0.0
+        self.changed_database = False
+        self.scanned_rows = self.last_row_id = self.directly_changed_rows = 0
+        self.database_bytes_after: int | None = None
+        self.duration_seconds = 0.0
 
-    def add(self, other: StatementRun) -> None:
+    def add_counters(self, other: StatementRun) -> None:
         """Add the duration and row counts of another execution of the same statement to this one's."""
-        self.duration += other.duration
-        self.changes += other.changes
-        self.own_changes += other.own_changes
+        self.duration_seconds += other.duration_seconds
+        self.total_changed_rows += other.total_changed_rows
+        self.directly_changed_rows += other.directly_changed_rows
         self.scanned_rows += other.scanned_rows
-        self.last_row_id, self.changed = other.last_row_id, self.changed or other.changed
-        self.size = other.size
+        self.last_row_id, self.changed_database = (
+            other.last_row_id,
+            self.changed_database or other.changed_database,
+        )
+        self.database_bytes_after = other.database_bytes_after
 
     def result(self, size_after: int) -> Rows:
         """Return the statement's rows and metadata.
 
         `size_after` is reported as the database size, unless the size was measured right after this statement.
         """
-        read, written = estimate_rows(
-            self.compiled, self.scanned_rows, len(self.rows), self.changes, self.own_changes
+        read, written = estimate_rows_read_and_written(
+            self.compiled_statement,
+            self.scanned_rows,
+            len(self.rows),
+            self.total_changed_rows,
+            self.directly_changed_rows,
         )
         meta = StatementMeta(
-            self.duration * 1000, self.changes, self.last_row_id, self.changed,
-            size_after if self.size is None else self.size, read, written, self.own_changes,
+            self.duration_seconds * 1000, self.total_changed_rows, self.last_row_id, self.changed_database,
+            size_after if self.database_bytes_after is None else self.database_bytes_after, read,
+            written, self.directly_changed_rows,
         )  # fmt: skip
-        return Rows(self.compiled.columns, self.rows, meta)
+        return Rows(self.compiled_statement.columns, self.rows, meta)
 
 
-def mark_statements_changed(done: Iterable[StatementRun]) -> None:
-    """Set `changed` on the writing statements of a transaction that changed the database.
+def set_changed_database_flags(done: Iterable[StatementRun]) -> None:
+    """Set `changed_database` on the writing statements of a transaction that changed the database.
 
     Statements of D1 queries are skipped, because their flag is measured separately.
     """
     for one in done:
-        if one.size is None:
-            one.changed = not one.compiled.readonly and (one.changes > 0 or not one.compiled.counts_changes)
+        if one.database_bytes_after is None:
+            one.changed_database = not one.compiled_statement.readonly and (
+                one.total_changed_rows > 0 or not one.compiled_statement.has_exact_change_count
+            )

@@ -28,26 +28,26 @@ from raylite.actors.sqlite.commits import CommitNotifier
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
-from raylite.actors.sqlite.deadline import Deadline
-from raylite.actors.sqlite.extension import Extension
+from raylite.actors.sqlite.deadline import QueryDeadline
+from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.result_limits import ResultLimits
-from raylite.actors.sqlite.row_estimates import reads_rows
+from raylite.actors.sqlite.row_estimates import statement_reads_rows
 from raylite.actors.sqlite.statement_cache import CompiledStatement, StatementCache
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, StatementError
-from raylite.policies.features.vector_guard import check_statement
+from raylite.policies.features.vector_guard import check_vector_object_access
 from raylite.policies.features.vectors import VECTOR_OBJECT_PREFIX
 from raylite.policies.query import Mode, Statement, Value
 from raylite.policies.sql.tokens import is_empty_sql
 from raylite.policies.sql.validation import are_params_cacheable
 
-_PROGRESS_STEPS: Final = 100_000
+_VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 """SQLite steps between deadline checks, about a millisecond. Each check takes the GIL."""
-_STEPS_PER_CHECK_ON_LOOP: Final = 250
+_VM_STEPS_PER_CHECK_ON_EVENT_LOOP: Final = 250
 """SQLite steps between deadline checks on an event loop. One step can be slow, such as a function of a long string."""
-_CHECK_INTERVAL_ROWS: Final = 16
+_ROWS_PER_DEADLINE_CHECK: Final = 16
 """How many parameter rows of a `Mode.MANY` query (`executemany`) run between two deadline checks."""
 
 _CHANGES_CALL_PATTERN: Final = re.compile(r"\bchanges\s*\(", re.IGNORECASE)
@@ -63,7 +63,9 @@ _TIME_FUNCTION_PATTERN: Final = re.compile(
     r"\b(?:date|time|datetime|julianday|unixepoch|strftime)\s*\(", re.IGNORECASE
 )
 """Matches calls of the date and time functions that can receive a time zone modifier as a parameter."""
-_PLACEHOLDER_RUN: Final = StatementRun(CompiledStatement("", (), False, False, False, True, 0), 0.0, 0)
+_PLACEHOLDER_STATEMENT_RUN: Final = StatementRun(
+    CompiledStatement("", (), False, False, False, True, 0), 0.0, 0
+)
 """A shared stand-in for each statement of a job, such as an import, that returns no result.
 
 Collecting metadata for each one would cost more than running it.
@@ -86,18 +88,18 @@ class QueryTracer:
     `is_remote` is True for a reader whose writer is in another process.
 
     Attributes:
-        finished: The statements that have finished.
-        wrote, forward, slow_sql: See `Execution`.
-        recalls: The session's `last_insert_rowid()` and `changes()`. See `Query`.
-        row_number: The number of the current parameter row of a MANY query, or 0.
+        finished_statements: The statements that have finished.
+        wrote, needs_writer, over_budget_sql: See `ExecutionResult`.
+        session_counters: The session's `last_insert_rowid()` and `changes()`. See `Query`.
+        parameter_row_number: The number of the current parameter row of a MANY query, or 0.
         last_row_id: The rowid of the last insert by any session.
-        writer_changes: The value of `changes()` on a reader.
+        writer_change_count: The value of `changes()` on a reader.
         change_counter: Counts the clients' changes on the writer. An extension replaces it to hide its own writes.
         extensions: The engine's extensions.
         is_on_event_loop: Whether the next query blocks an event loop.
-        select_first_batch: Selects the rows of a read that its result keeps. A write is never split into batches,
+        first_batch_filter: Selects the rows of a read that its result keeps. A write is never split into batches,
             because the outcome that is stored for its retries must be complete.
-        consumed_characters: The length of the SQL text that belongs to statements that have started.
+        consumed_sql_characters: The length of the SQL text that belongs to statements that have started.
         statement_offset: The offset of the last statement that started.
         job_statement_count, job_rows_scanned: The statements run and the rows scanned by a job.
     """
@@ -113,35 +115,35 @@ class QueryTracer:
         is_remote: bool = False,
         statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
-        self._connection, self._authorizer, self._commits = connection, authorizer, commits
-        self._is_reader, self._is_remote = reader, is_remote
-        self.extensions: Sequence[Extension] = ()
-        self.deadline = Deadline(connection)
+        self._connection, self._authorizer, self._commit_notifier = connection, authorizer, commits
+        self._is_reader, self._is_writer_remote = reader, is_remote
+        self.extensions: Sequence[EngineExtension] = ()
+        self.deadline = QueryDeadline(connection)
         self.result_limits = ResultLimits(connection, self.deadline, config)
-        self._cache = StatementCache(statements)
-        self.writer_changes = 0
+        self._statement_cache = StatementCache(statements)
+        self.writer_change_count = 0
         self.change_counter: ChangeCounter = connection
-        self._current: StatementRun | None = None
+        self._current_statement: StatementRun | None = None
         self._scanned_rows = 0
-        self._budget_ends_at = math.inf
-        self.slow_sql = ""
+        self._time_budget_ends_at = math.inf
+        self.over_budget_sql = ""
         self._sql, self._sql_length = "", 0
-        self.mode, self._is_script, self._in_job = Mode.RUN, False, False
+        self.query_mode, self._is_script, self._is_running_job = Mode.RUN, False, False
         self._keeps_results = False
         self.job_statement_count = self.job_rows_scanned = self.statement_offset = self.last_row_id = 0
-        self.recalls: tuple[int, int] | None = None
-        self.finished: list[StatementRun] = []
-        self.wrote = self.forward = False
+        self.session_counters: tuple[int, int] | None = None
+        self.finished_statements: list[StatementRun] = []
+        self.wrote = self.needs_writer = False
         self._write_refusal: Error | None = None
         self._d1_metadata: D1Metadata | None = None
         self._d1_limits: D1Limits | None = None
-        self._suspended_limits: D1Limits | None = None
-        self.consumed_characters = self.row_number = 0
+        self._suspended_d1_limits: D1Limits | None = None
+        self.consumed_sql_characters = self.parameter_row_number = 0
         self.set_profiling(True)
-        self._steps, self.is_on_event_loop = 0, False
-        self.select_first_batch: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
+        self._progress_handler_steps, self.is_on_event_loop = 0, False
+        self.first_batch_filter: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
 
-    def start(
+    def start_query(
         self,
         mode: Mode,
         seconds: float,
@@ -157,34 +159,37 @@ class QueryTracer:
             seconds: Its timeout.
             number: Its number, for cancellation.
             refusal: The error to raise instead of running a statement that is not read-only.
-            budget_seconds: The time after which a query that has only read stops with `slow_sql`. Scripts never do.
+            budget_seconds: The time after which a query that has only read stops with `over_budget_sql`. Scripts never
+                do.
             recalls: The session's `last_insert_rowid()` and `changes()`. See `Query`.
         """
         if recalls is not None:
-            if self.recalls is None:
+            if self.session_counters is None:
                 self.last_row_id = self._connection.last_insert_rowid()
             self._connection.set_last_insert_rowid(recalls[0])
-        elif self.recalls is not None:
+        elif self.session_counters is not None:
             self._connection.set_last_insert_rowid(self.last_row_id)
-        self.recalls = recalls
-        self._d1_metadata = self._suspended_limits = self.select_first_batch = None
+        self.session_counters = recalls
+        self._d1_metadata = self._suspended_d1_limits = self.first_batch_filter = None
         self.result_limits.start()
         authorizer = self._authorizer
         authorizer.allows_vacuum = authorizer.allows_savepoints = False
-        authorizer.saw_pragma_setting = authorizer.saw_schema_change = authorizer.saw_side_effect = False
-        authorizer.refusal = None
-        self._write_refusal, self._current, self.row_number = refusal, None, 0
+        authorizer.saw_pragma_setting = authorizer.saw_schema_change = authorizer.saw_writing_pragma = False
+        authorizer.last_refusal_error = None
+        self._write_refusal, self._current_statement, self.parameter_row_number = refusal, None, 0
         now = boottime()
         self.deadline.start(now, seconds, number)
-        self._budget_ends_at = math.inf if mode is Mode.SCRIPT else now + budget_seconds
-        steps = _STEPS_PER_CHECK_ON_LOOP if self.is_on_event_loop else _PROGRESS_STEPS
-        if steps != self._steps:
-            self._steps = steps
+        self._time_budget_ends_at = math.inf if mode is Mode.SCRIPT else now + budget_seconds
+        steps = (
+            _VM_STEPS_PER_CHECK_ON_EVENT_LOOP if self.is_on_event_loop else _VM_STEPS_PER_PROGRESS_CALLBACK
+        )
+        if steps != self._progress_handler_steps:
+            self._progress_handler_steps = steps
             self._connection.set_progress_handler(self._on_progress, steps)
-        self.slow_sql = ""
-        self.mode, self._is_script, self._in_job = mode, mode is Mode.SCRIPT, False
-        self.finished = []
-        self.wrote = self.forward = False
+        self.over_budget_sql = ""
+        self.query_mode, self._is_script, self._is_running_job = mode, mode is Mode.SCRIPT, False
+        self.finished_statements = []
+        self.wrote = self.needs_writer = False
 
     def apply_d1_rules(self, metadata: D1Metadata, d1_limits: D1Limits) -> None:
         """Apply Cloudflare D1's result limits to the current query, and collect D1's metadata for its statements."""
@@ -197,61 +202,61 @@ class QueryTracer:
 
         `seconds` is the timeout of the whole job. `poll` is called during long statements, and raises to abort it.
         """
-        self.start(Mode.SCRIPT, seconds)
-        self._in_job, self.job_statement_count, self.job_rows_scanned = True, 0, 0
+        self.start_query(Mode.SCRIPT, seconds)
+        self._is_running_job, self.job_statement_count, self.job_rows_scanned = True, 0, 0
         self._keeps_results = keeps_results
         self.deadline.check_job_aborted = poll
 
-    def skip(self, sql: str) -> None:
+    def record_skipped_statement(self, sql: str) -> None:
         """Record a statement as successful that raylite handled itself, without running it in SQLite."""
         compiled = CompiledStatement(sql, (), True, False, False, True, 0)
-        self._current, self._scanned_rows = (
+        self._current_statement, self._scanned_rows = (
             StatementRun(compiled, boottime(), self._connection.total_changes()),
             0,
         )
-        self.finish()
+        self.finish_statement()
 
-    def end(self) -> None:
+    def end_query(self) -> None:
         """End the query and clear its deadline."""
         self.deadline.clear()
-        self._sql, self._budget_ends_at, self.select_first_batch = "", math.inf, None
+        self._sql, self._time_budget_ends_at, self.first_batch_filter = "", math.inf, None
 
     def set_sql(self, sql: str) -> None:
         """Record the SQL text that SQLite runs next."""
         # The previous statement may have compiled others, which set these flags.
-        self._authorizer.saw_schema_change = self._authorizer.saw_side_effect = False
-        if self._suspended_limits is not None:
-            self._suspended_limits.set_suspended(is_suspended=False)
-            self._suspended_limits = None
-        self._sql, self._sql_length, self.consumed_characters, self.statement_offset = sql, len(sql), 0, 0
+        self._authorizer.saw_schema_change = self._authorizer.saw_writing_pragma = False
+        if self._suspended_d1_limits is not None:
+            self._suspended_d1_limits.set_suspended(is_suspended=False)
+            self._suspended_d1_limits = None
+        self._sql, self._sql_length, self.consumed_sql_characters, self.statement_offset = sql, len(sql), 0, 0
 
     def remaining_sql(self) -> str:
         """Return the SQL text that follows the statements that have started."""
-        return self._sql[self.consumed_characters :]
+        return self._sql[self.consumed_sql_characters :]
 
     def before_statement(self, cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
         """Inspect a compiled statement, and return whether it may run. This is APSW's execution trace."""
-        if self._current is not None:
-            self.finish()
-        self.statement_offset = self.consumed_characters
-        self.consumed_characters += len(sql)
+        if self._current_statement is not None:
+            self.finish_statement()
+        self.statement_offset = self.consumed_sql_characters
+        self.consumed_sql_characters += len(sql)
         if not cursor.has_vdbe:
             return True
         now = boottime()
         self.deadline.check(now)
-        if self._is_script and not self._in_job:
+        if self._is_script and not self._is_running_job:
             self.result_limits.add_script_statement()
         authorizer = self._authorizer
-        authorizer.refusal = None
+        authorizer.last_refusal_error = None
         if authorizer.saw_schema_change or VECTOR_OBJECT_PREFIX in sql.lower():
-            self._inspect(sql, cursor)
+            self._inspect_compiled_statement(sql, cursor)
         columns = tuple([name for name, _ in cursor.get_description()])
-        if self._in_job and not (columns or self._keeps_results or is_vacuum(sql)):
-            self._current = _PLACEHOLDER_RUN
+        if self._is_running_job and not (columns or self._keeps_results or is_vacuum(sql)):
+            self._current_statement = _PLACEHOLDER_STATEMENT_RUN
             return True
         readonly = (
             cursor.is_readonly
-            and not authorizer.saw_side_effect
+            and not authorizer.saw_writing_pragma
             and (columns != () or not changes_triggers(sql))
         )
         counts_changes, names = (
@@ -263,34 +268,36 @@ class QueryTracer:
             columns,
             readonly,
             authorizer.saw_schema_change,
-            reads_rows(sql, readonly),
+            statement_reads_rows(sql, readonly),
             counts_changes,
             names,
         )
         values = (
-            cast("tuple[Value, ...]", bindings) if self._is_remote and isinstance(bindings, tuple) else ()
+            cast("tuple[Value, ...]", bindings)
+            if self._is_writer_remote and isinstance(bindings, tuple)
+            else ()
         )
         is_local = not _TIME_ZONE_MODIFIERS.isdisjoint(values) and _TIME_FUNCTION_PATTERN.search(sql)
-        if self._is_remote and (is_local or _NEEDS_WRITER_PATTERN.search(sql)):
-            self.forward = True
+        if self._is_writer_remote and (is_local or _NEEDS_WRITER_PATTERN.search(sql)):
+            self.needs_writer = True
             return False
         if not readonly:
             if self._is_reader:
-                self.forward = True
+                self.needs_writer = True
                 return False
             self.start_write()
             if is_vacuum(sql):
                 self._allow_vacuum()
-        elif now > self._budget_ends_at and not self.wrote:
-            self.slow_sql = sql
+        elif now > self._time_budget_ends_at and not self.wrote:
+            self.over_budget_sql = sql
             return False
-        if self.consumed_characters != self._sql_length and not self._is_script:
+        if self.consumed_sql_characters != self._sql_length and not self._is_script:
             self._check_single_statement()
-        self._current = StatementRun(compiled, now, self._connection.total_changes())
+        self._current_statement = StatementRun(compiled, now, self._connection.total_changes())
         if compiled.changes_schema and self._d1_metadata is not None and self._d1_limits is not None:
-            self._suspended_limits = self._d1_limits
-            self._suspended_limits.set_suspended(is_suspended=True)
-        authorizer.saw_schema_change = authorizer.saw_side_effect = authorizer.was_called = False
+            self._suspended_d1_limits = self._d1_limits
+            self._suspended_d1_limits.set_suspended(is_suspended=True)
+        authorizer.saw_schema_change = authorizer.saw_writing_pragma = authorizer.was_called = False
         self.result_limits.add_columns(compiled)
         return True
 
@@ -305,59 +312,59 @@ class QueryTracer:
         """Run the cursor to completion and collect its rows, within the result limits."""
         rows, add_row = iter(cursor), self.result_limits.add_row
         if (
-            self.select_first_batch is not None
-            and self._current is not None
-            and self._current.compiled.readonly
+            self.first_batch_filter is not None
+            and self._current_statement is not None
+            and self._current_statement.compiled_statement.readonly
         ):
-            rows = self.select_first_batch(rows, self._current)
+            rows = self.first_batch_filter(rows, self._current_statement)
         try:
             for row in rows:
-                if self._in_job and not self._keeps_results:
+                if self._is_running_job and not self._keeps_results:
                     continue
-                assert self._current is not None, "a row arrived outside a statement"
-                self._current.rows.append(row)
+                assert self._current_statement is not None, "a row arrived outside a statement"
+                self._current_statement.rows.append(row)
                 add_row(row)
         except (UnicodeDecodeError, MemoryError):
             self._roll_back_statement(rows)
             raise
         finally:
             if self.result_limits.has_many_columns:
-                self.result_limits.restore_value_limit()
+                self.result_limits.restore_value_size_limit()
 
     def cache_last_statement(self) -> None:
-        """Cache the statement that just finished, so that `repeat` can run it."""
-        self._cache.add(self._sql, self.finished[-1].compiled)
+        """Cache the statement that just finished, so that `run_cached_statement` can run it."""
+        self._statement_cache.add(self._sql, self.finished_statements[-1].compiled_statement)
 
-    def repeat(self, cursor: Cursor, statement: Statement) -> bool:
+    def run_cached_statement(self, cursor: Cursor, statement: Statement) -> bool:
         """Run a cached statement without inspecting it again.
 
         Return False, without running it, if it must be compiled and inspected as a new statement is.
         """
-        cached = self._cache.get(statement.sql)
+        cached = self._statement_cache.get(statement.sql)
         if cached is None or not are_params_cacheable(statement.params):
             return False
         if (
-            self._is_remote
+            self._is_writer_remote
             and not _TIME_ZONE_MODIFIERS.isdisjoint(statement.params)
             and _TIME_FUNCTION_PATTERN.search(statement.sql)
         ):
             return False
-        if self._suspended_limits is not None:
-            self._suspended_limits.set_suspended(is_suspended=False)
-            self._suspended_limits = None
+        if self._suspended_d1_limits is not None:
+            self._suspended_d1_limits.set_suspended(is_suspended=False)
+            self._suspended_d1_limits = None
         now = boottime()
         self.deadline.check(now)
-        if now > self._budget_ends_at if cached.readonly else self._write_refusal is not None:
+        if now > self._time_budget_ends_at if cached.readonly else self._write_refusal is not None:
             return False
         self.wrote = self.wrote or not cached.readonly
         self._authorizer.was_called = False
-        self._current = StatementRun(cached, now, self._connection.total_changes())
+        self._current_statement = StatementRun(cached, now, self._connection.total_changes())
         if cached.columns:
             self.result_limits.add_columns(cached)
         self.collect_rows(cursor.execute(statement.sql, statement.params))
-        self.finish()
+        self.finish_statement()
         if self._authorizer.was_called:  # SQLite recompiled it, so the cached facts may be stale
-            del self._cache[statement.sql]
+            del self._statement_cache[statement.sql]
             self.refresh_columns(statement)
         return True
 
@@ -368,7 +375,11 @@ class QueryTracer:
 
         The first row has just run. Profiling is off for the others, because it takes longer than each run.
         """
-        cached, first, connection = self._cache.get(statement.sql), self.finished[0], self._connection
+        cached, first, connection = (
+            self._statement_cache.get(statement.sql),
+            self.finished_statements[0],
+            self._connection,
+        )
         if cached is None or cached.readonly or cached.columns or self._d1_metadata is not None:
             return False
         if not are_params_cacheable([one for row in statement.rows for one in row]):
@@ -377,23 +388,23 @@ class QueryTracer:
 
         def remaining() -> Iterator[Row]:
             nonlocal own
-            for self.row_number, row in enumerate(statement.rows[1:], 2):
+            for self.parameter_row_number, row in enumerate(statement.rows[1:], 2):
                 # SQLite clears a pending interrupt between two runs.
-                if self.deadline.error or not self.row_number % _CHECK_INTERVAL_ROWS:
+                if self.deadline.stop_error or not self.parameter_row_number % _ROWS_PER_DEADLINE_CHECK:
                     self.deadline.check(boottime())
                 yield row
                 own += connection.changes()
 
         self.set_profiling(False)
         try:
-            self._current = first  # attribute any error to a running statement
+            self._current_statement = first  # attribute any error to a running statement
             cursor.executemany(statement.sql, remaining())
         finally:
             self.set_profiling(True)
-        self._current = None
-        first.duration = boottime() - first.started
-        first.changes += connection.total_changes() - before
-        first.own_changes += own
+        self._current_statement = None
+        first.duration_seconds = boottime() - first.started_at
+        first.total_changed_rows += connection.total_changes() - before
+        first.directly_changed_rows += own
         first.last_row_id = self.last_row_id = connection.last_insert_rowid()
         return True
 
@@ -402,13 +413,13 @@ class QueryTracer:
 
         SQLite reports columns only before or during a run, so the statement is prepared again and aborted.
         """
-        current = self.finished[-1]
-        if not (self._authorizer.was_called and current.compiled.columns):
+        current = self.finished_statements[-1]
+        if not (self._authorizer.was_called and current.compiled_statement.columns):
             return
 
         def read_columns(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
             columns = tuple([name for name, _ in cursor.get_description()])
-            current.compiled = msgspec.structs.replace(current.compiled, columns=columns)
+            current.compiled_statement = msgspec.structs.replace(current.compiled_statement, columns=columns)
             return False
 
         cursor = self._connection.cursor()
@@ -416,79 +427,85 @@ class QueryTracer:
         with suppress(apsw.ExecTraceAbort):
             cursor.execute(statement.sql, statement.params, can_cache=are_params_cacheable(statement.params))
 
-    def finish(self) -> None:
+    def finish_statement(self) -> None:
         """Record that the current statement succeeded."""
-        current, self._current = self._current, None
-        if current is not None and self._in_job:
+        current, self._current_statement = self._current_statement, None
+        if current is not None and self._is_running_job:
             self.job_statement_count += 1
             self.job_rows_scanned += self._scanned_rows
             is_reported = (
-                current.compiled.columns or self.job_statement_count <= limits.FILE_RESULT_STATEMENTS
+                current.compiled_statement.columns
+                or self.job_statement_count <= limits.FILE_RESULT_STATEMENTS
             )
             if not (self._keeps_results and is_reported):
                 return
-            if current.compiled.columns:  # the number of the other reports is limited already
+            if current.compiled_statement.columns:  # the number of the other reports is limited already
                 self.result_limits.add_script_statement()
-            current.compiled = msgspec.structs.replace(current.compiled, sql="")  # the text can be very long
+            current.compiled_statement = msgspec.structs.replace(
+                current.compiled_statement, sql=""
+            )  # the text can be very long
         if current is None:
             raise StatementError("the query contains no SQL statement", 1, 0)
-        current.duration = boottime() - current.started
-        current.changes = self._connection.total_changes() - current.changes
+        current.duration_seconds = boottime() - current.started_at
+        current.total_changed_rows = self._connection.total_changes() - current.total_changed_rows
         # If this statement changed nothing, changes() still reports an earlier one.
-        current.own_changes = self._connection.changes() if current.changes else 0
+        current.directly_changed_rows = self._connection.changes() if current.total_changed_rows else 0
         current.last_row_id = self._connection.last_insert_rowid()
-        if self.recalls is None or current.last_row_id != self.recalls[0]:
+        if self.session_counters is None or current.last_row_id != self.session_counters[0]:
             self.last_row_id = current.last_row_id
         current.scanned_rows = self._scanned_rows
-        current.changed = self._commits.deliver_pending_commit()
+        current.changed_database = self._commit_notifier.deliver_pending_commit()
         if self._d1_metadata is not None:
-            current.size, current.changed = self._d1_metadata.measure_statement(
-                current.changes, readonly=current.compiled.readonly
+            current.database_bytes_after, current.changed_database = self._d1_metadata.measure_statement(
+                current.total_changed_rows, readonly=current.compiled_statement.readonly
             )
-        self.finished.append(current)
+        self.finished_statements.append(current)
 
-    def session_changes(self) -> int:
+    def session_change_count(self) -> int:
         """Implement SQL's `changes()`. Sessions share the connection, so each sees the count of its own last write.
 
         Inside a trigger, and after a write in the same query, this is SQLite's value.
         """
-        current = self._current
-        wrote = any(changes_rows(one.compiled.sql) and not one.compiled.readonly for one in self.finished)
+        current = self._current_statement
+        wrote = any(
+            changes_rows(one.compiled_statement.sql) and not one.compiled_statement.readonly
+            for one in self.finished_statements
+        )
         if (
-            self.recalls is None
+            self.session_counters is None
             or wrote
             or current is None
-            or not _CHANGES_CALL_PATTERN.search(current.compiled.sql)
+            or not _CHANGES_CALL_PATTERN.search(current.compiled_statement.sql)
         ):
-            return self.writer_changes if self._is_reader else self.change_counter.changes()
-        return self.recalls[1]
+            return self.writer_change_count if self._is_reader else self.change_counter.changes()
+        return self.session_counters[1]
 
     def discard_current_statement(self) -> None:
         """Discard the current statement, which failed."""
-        self._current = None
+        self._current_statement = None
 
     @property
-    def current(self) -> StatementRun | None:
+    def current_statement(self) -> StatementRun | None:
         """The statement that has started and is not known to have finished."""
-        return self._current
+        return self._current_statement
 
     @property
     def has_time_budget(self) -> bool:
         """Whether the query has a time budget, after which it must restart on another connection."""
-        return self._budget_ends_at < math.inf
+        return self._time_budget_ends_at < math.inf
 
     @property
     def has_current_statement(self) -> bool:
         """Whether a statement has started and is not known to have finished."""
-        return self._current is not None
+        return self._current_statement is not None
 
-    def _inspect(self, sql: str, cursor: apsw.Cursor) -> None:
+    def _inspect_compiled_statement(self, sql: str, cursor: apsw.Cursor) -> None:
         """Reject a statement that misuses a vector index's internal objects, then call each extension's `on_compile`.
 
         The check applies even if the engine has no extensions.
         """
         if VECTOR_OBJECT_PREFIX in sql.lower():
-            check_statement(sql, readonly=cursor.is_readonly)
+            check_vector_object_access(sql, readonly=cursor.is_readonly)
         for extension in self.extensions:
             extension.on_compile(sql, cursor)
 
@@ -501,26 +518,26 @@ class QueryTracer:
 
     def _allow_vacuum(self) -> None:
         # SQLite would compile a later statement while the authorizer still permits what VACUUM needs.
-        ends_script = self._is_script and not self._in_job and is_empty_sql(self.remaining_sql())
-        if self.mode is not Mode.RUN and not ends_script:
+        ends_script = self._is_script and not self._is_running_job and is_empty_sql(self.remaining_sql())
+        if self.query_mode is not Mode.RUN and not ends_script:
             raise NotAllowed(
                 "VACUUM before the end of a script" if self._is_script else "VACUUM in a batch",
                 'Run it by itself: `db.execute("VACUUM")`, or `raylite execute NAME --command VACUUM`.',
             )
         self._authorizer.allows_vacuum = True
-        self._commits.on_commit_start()  # VACUUM does not call the commit hook
+        self._commit_notifier.on_commit_start()  # VACUUM does not call the commit hook
 
     def _check_single_statement(self) -> None:
         rest = self.remaining_sql()
-        if self._has_statement(rest):
+        if self._contains_statement(rest):
             instead = (
                 "Send the statements one at a time. To send several together, use `batch()` or `exec()` in Python, "
                 "or `raylite execute` without `--session` or `--at`."
             )
             raise NotAllowed("more than one statement in a query", instead)
-        self._authorizer.refusal = None
+        self._authorizer.last_refusal_error = None
 
-    def _has_statement(self, sql: str) -> bool:
+    def _contains_statement(self, sql: str) -> bool:
         cursor = self._connection.cursor()
         cursor.set_exec_trace(_allow_only_comments)
         try:
@@ -533,12 +550,15 @@ class QueryTracer:
         """Return whether to interrupt the running statement. This is SQLite's progress handler."""
         now = boottime()
         # SQLite also calls the handler after a statement has committed, and would then report it as interrupted.
-        if self._commits.ended < self._commits.begun and not self._authorizer.allows_vacuum:
+        if (
+            self._commit_notifier.finished_commit_count < self._commit_notifier.started_commit_count
+            and not self._authorizer.allows_vacuum
+        ):
             return False
         if self.deadline.should_stop(now):
             return True
-        if now > self._budget_ends_at and self._current is not None and not self.wrote:
-            self.slow_sql = self._current.compiled.sql
+        if now > self._time_budget_ends_at and self._current_statement is not None and not self.wrote:
+            self.over_budget_sql = self._current_statement.compiled_statement.sql
             return True
         return False
 

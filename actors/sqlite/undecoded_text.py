@@ -7,12 +7,12 @@ from typing import Final
 
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.policies.query import Value
-from raylite.policies.sql.tokens import main_keyword, trimmed
+from raylite.policies.sql.tokens import statement_keyword, strip_trailing_comments
 
 TextDecoder = Callable[[bytes], str]
 
-_TEXT_TAG: Final = b"t"
-_TAGGED_VALUE_SQL: Final = (
+_TEXT_TYPE_TAG: Final = b"t"
+_TYPE_TAGGED_VALUE_SQL: Final = (
     "CASE typeof({0}) WHEN 'text' THEN CAST('t' || {0} AS BLOB) WHEN 'blob' THEN CAST('b' || {0} AS BLOB) "
     "ELSE {0} END"
 )
@@ -20,42 +20,46 @@ _TAGGED_VALUE_SQL: Final = (
 
 def can_be_subquery(sql: str) -> bool:
     """Return whether the statement can be a subquery."""
-    return main_keyword(sql) in ("SELECT", "VALUES")
+    return statement_keyword(sql) in ("SELECT", "VALUES")
 
 
-def wrapped(sql: str, columns: int) -> str:
+def wrap_query_to_select_blobs(sql: str, columns: int) -> str:
     """Return a query with the same rows, in which each text and blob is a blob that starts with its type.
 
     The OFFSET keeps SQLite from flattening the subquery, which would evaluate each expression twice.
     """
     names = [f"c{index}" for index in range(columns)]
     return (
-        f"WITH _raylite_rows({', '.join(names)}) AS ({trimmed(sql).rstrip(';')}) "
-        f"SELECT {', '.join(map(_TAGGED_VALUE_SQL.format, names))} FROM (SELECT * FROM _raylite_rows LIMIT -1 OFFSET 0)"
+        f"WITH _raylite_rows({', '.join(names)}) AS ({strip_trailing_comments(sql).rstrip(';')}) "
+        f"SELECT {', '.join(map(_TYPE_TAGGED_VALUE_SQL.format, names))} FROM "
+        "(SELECT * FROM _raylite_rows LIMIT -1 OFFSET 0)"
     )
 
 
-def unwrapped(rows: Iterable[Row], decode: TextDecoder) -> Iterator[Row]:
-    """Convert the rows of a `wrapped` query back to text and blobs. `decode` receives the bytes of each TEXT value."""
+def decode_tagged_rows(rows: Iterable[Row], decode: TextDecoder) -> Iterator[Row]:
+    """Convert the rows of a `wrap_query_to_select_blobs` query back to text and blobs.
+
+    `decode` receives the bytes of each TEXT value.
+    """
 
     def untagged(value: Value) -> Value:
         if not isinstance(value, bytes):
             return value
-        return decode(value[1:]) if value.startswith(_TEXT_TAG) else value[1:]
+        return decode(value[1:]) if value.startswith(_TEXT_TYPE_TAG) else value[1:]
 
     return (tuple(map(untagged, row)) for row in rows)
 
 
-def decode_replacing(text: bytes) -> str:
+def decode_with_replacement(text: bytes) -> str:
     """Decode UTF-8 as Cloudflare D1 does, with U+FFFD for each invalid sequence."""
     return text.decode(errors="replace")
 
 
-def decode_bytewise(text: bytes) -> str:
+def decode_as_latin1(text: bytes) -> str:
     """Decode bytes as Latin-1, one character for each byte, which is the form that `Statement.raw_text` asks for."""
     return text.decode("latin-1")
 
 
 def row_to_raw_text(row: Row) -> Row:
     """Convert a row that APSW has decoded to the form of `Statement.raw_text`."""
-    return tuple([decode_bytewise(one.encode()) if isinstance(one, str) else one for one in row])
+    return tuple([decode_as_latin1(one.encode()) if isinstance(one, str) else one for one in row])

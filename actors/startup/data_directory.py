@@ -23,8 +23,8 @@ from raylite.policies import limits
 from raylite.policies.config import Config, changed_settings, checked_config
 from raylite.policies.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
 from raylite.policies.quorum import Members
-from raylite.policies.system import RECORD_VERSION, SystemRecord
-from raylite.policies.versions import check_stored
+from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
+from raylite.policies.versions import check_stored_version
 
 T = TypeVar("T")
 
@@ -33,12 +33,12 @@ class JournalDirectory(msgspec.Struct, frozen=True):
     """A follower's journal directory on a disk.
 
     Attributes:
-        number: The follower's number.
+        follower_number: The follower's number.
         system_id: The system that owns the journal.
         inode: Identifies the directory itself, so that two paths of one directory on one machine compare equal.
     """
 
-    number: int
+    follower_number: int
     system_id: str
     path: str
     inode: str
@@ -48,14 +48,14 @@ class DirectoryContents(msgspec.Struct, frozen=True):
     """The metadata and journals that one node's data directory contains.
 
     Attributes:
-        record: The system's record.
-        members: The first members of the catalogue's log.
-        next_follower: A number above those of all followers, as far as this directory has recorded them.
+        system_record: The system's record.
+        first_registry_members: The first members of the catalogue's log.
+        next_follower_number: A number above those of all followers, as far as this directory has recorded them.
     """
 
-    record: SystemRecord | None = None
-    members: Members | None = None
-    next_follower: int = 0
+    system_record: SystemRecord | None = None
+    first_registry_members: Members | None = None
+    next_follower_number: int = 0
     journals: tuple[JournalDirectory, ...] = ()
 
 
@@ -78,7 +78,7 @@ class DataDirectory:
         self.path = path
         self._lock_descriptor: int | None = None
 
-    def make(self) -> None:
+    def ensure_exists(self) -> None:
         """Create the directory if it does not exist. Raise `ParameterError` if that fails."""
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -91,7 +91,7 @@ class DataDirectory:
     def lock(self) -> None:
         """Create the directory, and lock it until this process ends. Raise `Unreachable` if it is locked."""
         self.check_format()
-        self.make()
+        self.ensure_exists()
         descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -113,7 +113,7 @@ class DataDirectory:
     def wait_for_journal_locks(self) -> None:
         """Wait until no process has locked a follower's journal here. Raise `Unreachable` if one keeps its lock."""
         # The processes of a cluster that was just killed keep their locks for a while.
-        seconds = 3 * limits.DIRECTORY_LOCK_SECONDS
+        seconds = 3 * limits.DIRECTORY_LOCK_WAIT_SECONDS
         for journal in self.read_contents().journals:
             try:
                 lock = RealFileSystem().lock(Path(journal.path) / LOCK_FILE, seconds)
@@ -125,24 +125,28 @@ class DataDirectory:
                 ) from None
             os.close(lock)
 
-    def ensure_record(self, elsewhere: Iterable[DirectoryContents] = ()) -> SystemRecord:
+    def ensure_system_record(self, elsewhere: Iterable[DirectoryContents] = ()) -> SystemRecord:
         """Store and return the `SystemRecord`, which identifies the system. Create it if no node has one yet.
 
         `elsewhere` has the contents of the other nodes. Raises `ForeignDirectory` if any belongs to another system.
         """
         disks = tuple(elsewhere)
-        copies = [one.record for one in (self.read_contents(), *disks) if one.record is not None]
-        record = copies[0] if copies else _new_record()
+        copies = [
+            one.system_record for one in (self.read_contents(), *disks) if one.system_record is not None
+        ]
+        record = copies[0] if copies else _new_system_record()
         for copy in copies:
             if copy != record:
                 ours, theirs = f"system {record.system_id}", f"system {copy.system_id}"
                 raise ForeignDirectory(f"{self.path} on one of the nodes", theirs, ours)
         for journal in (one for contents in disks for one in contents.journals):
             if journal.system_id != record.system_id:
-                theirs = f"follower {journal.number} of system {journal.system_id}"
+                theirs = f"follower {journal.follower_number} of system {journal.system_id}"
                 raise ForeignDirectory(journal.path, theirs, f"system {record.system_id}")
-        members = next((one.members for one in disks if one.members is not None), None)
-        self.store_metadata(record, members, max((one.next_follower for one in disks), default=0))
+        members = next(
+            (one.first_registry_members for one in disks if one.first_registry_members is not None), None
+        )
+        self.store_metadata(record, members, max((one.next_follower_number for one in disks), default=0))
         return record
 
     def store_metadata(self, record: SystemRecord, members: Members | None, next_follower: int) -> None:
@@ -151,15 +155,17 @@ class DataDirectory:
         Raises `ForeignDirectory` or `Corrupt` if the directory has another record or other members.
         """
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if self._read_record() is None:  # a start on a full disk must not write an existing record again
+        if (
+            self._read_system_record() is None
+        ):  # a start on a full disk must not write an existing record again
             with suppress(FileExistsError):
                 self._create_file("system.json", msgspec.json.encode(record))
-        found = self._read_record()
+        found = self._read_system_record()
         if found != record:
             owner = f"system {found.system_id}" if found else "an unknown system"
             raise ForeignDirectory(str(self.path), owner, f"system {record.system_id}")
         if (
-            self._read_format_version() != RECORD_VERSION
+            self._read_format_version() != SYSTEM_RECORD_VERSION
         ):  # from here on, earlier releases refuse this directory
             with translate_disk_full(self.path):
                 self._replace_file("system.json", msgspec.json.encode(record))
@@ -180,7 +186,7 @@ class DataDirectory:
     def read_contents(self) -> DirectoryContents:
         """Return the directory's metadata and journals. Raises `Corrupt`."""
         return DirectoryContents(
-            self._read_record(),
+            self._read_system_record(),
             self.registry_members(),
             self._read_next_follower_number(),
             self._list_journals(),
@@ -192,53 +198,53 @@ class DataDirectory:
             self._read_format_version()
 
     def _read_format_version(self) -> int | None:
-        found = self._read("system.json", _FormatVersion)
+        found = self._read_json_file("system.json", _FormatVersion)
         if found is None:
             return None
-        check_stored(f"the data directory {self.path}", found.version, RECORD_VERSION)
+        check_stored_version(f"the data directory {self.path}", found.version, SYSTEM_RECORD_VERSION)
         return found.version
 
-    def _read_record(self) -> SystemRecord | None:
+    def _read_system_record(self) -> SystemRecord | None:
         """Return the `SystemRecord` from `system.json`, or None if the file does not exist.
 
         Its version is set to the current one, so that the records of all nodes compare equal midway through an upgrade.
         """
         self._read_format_version()
-        found = self._read("system.json", SystemRecord)
+        found = self._read_json_file("system.json", SystemRecord)
         if found is None:
             return None
         rebuilt = found.rebuilt
         if rebuilt is not None:
-            stored = self._read("system.json", dict[str, Any])
+            stored = self._read_json_file("system.json", dict[str, Any])
             if stored and "former" not in stored["rebuilt"]:  # only a recovery of format 1 lacks this key
                 rebuilt = msgspec.structs.replace(rebuilt, piece_version=1)
-        return msgspec.structs.replace(found, version=RECORD_VERSION, rebuilt=rebuilt)
+        return msgspec.structs.replace(found, version=SYSTEM_RECORD_VERSION, rebuilt=rebuilt)
 
     def registry_members(self) -> Members | None:
         """Return the followers that first replicated the catalogue's log, or None if they have not been chosen yet."""
-        return self._read("registry.json", Members)
+        return self._read_json_file("registry.json", Members)
 
     def set_registry_members(self, members: Members) -> None:
         """Store the followers that first replicate the catalogue's log. Raise `FileExistsError` if already stored."""
         self._create_file("registry.json", msgspec.json.encode(members))
 
-    def cold(self) -> str:
+    def read_cold_storage_address(self) -> str:
         """Return the stored address of cold storage, or "" before one was chosen."""
-        found = self._read("cold.json", str) or ""
+        found = self._read_json_file("cold.json", str) or ""
         return str(self.path / found) if found.startswith("./") else found
 
-    def set_cold_address(self, address: str) -> None:
+    def set_cold_storage_address(self, address: str) -> None:
         """Store the address of cold storage. A folder inside this directory gets a relative path."""
         inside = Path(address).is_relative_to(self.path)
         stored = f"./{Path(address).relative_to(self.path)}" if inside else address
-        if stored != self._read("cold.json", str):
+        if stored != self._read_json_file("cold.json", str):
             self._replace_file("cold.json", msgspec.json.encode(stored))
-        if self._read("home.json", int) != self.path.stat().st_ino:
+        if self._read_json_file("home.json", int) != self.path.stat().st_ino:
             self._replace_file("home.json", msgspec.json.encode(self.path.stat().st_ino))
 
-    def update_retention(self, given: float) -> float:
+    def update_retention_seconds(self, given: float) -> float:
         """Store and return cold storage's retention period in seconds. With 0, keep the previous period."""
-        before = self._read("retention.json", float) or limits.COLD_RETENTION_SECONDS
+        before = self._read_json_file("retention.json", float) or limits.COLD_RETENTION_SECONDS
         if given not in (0, before):
             self._replace_file("retention.json", msgspec.json.encode(given))
         return given or before
@@ -246,7 +252,7 @@ class DataDirectory:
     def read_config(self) -> Config:
         """Return the settings of the previous start. Raise `Corrupt` if the stored ones are invalid."""
         try:
-            return checked_config(self._read("settings.json", dict[str, Any]))
+            return checked_config(self._read_json_file("settings.json", dict[str, Any]))
         except ParameterError as error:
             raise Corrupt(
                 "the stored settings",
@@ -266,11 +272,11 @@ class DataDirectory:
     @property
     def was_copied(self) -> bool:
         """Whether the directory was copied since its last start. A move within its file system does not count."""
-        home = self._read("home.json", int)
+        home = self._read_json_file("home.json", int)
         if home is not None:
             return home != self.path.stat().st_ino
         # Format 1 records no inode, and names its own cold folder by an absolute path that a copy inherits.
-        original = Path(self.cold()).parent
+        original = Path(self.read_cold_storage_address()).parent
         return original.is_absolute() and original != self.path and (original / "system.json").exists()
 
     def move_system_aside(self, system_id: str) -> None:
@@ -279,17 +285,19 @@ class DataDirectory:
         After an interruption, the next call moves the rest, because the files that name the system move last.
         """
         found = self.read_contents()
-        if system_id not in {one.system_id for one in (found.record, *found.journals) if one is not None}:
+        if system_id not in {
+            one.system_id for one in (found.system_record, *found.journals) if one is not None
+        }:
             return
         folder = self.path / f"aside-{system_id}-{token_hex(4)}"
         folder.mkdir()
         for name in ("databases", "registry.json", "followers.json", "followers", "system.json"):
             if (self.path / name).exists():
                 (self.path / name).rename(folder / name)
-                self._sync()
+                self._fsync_directory()
 
     def _read_next_follower_number(self) -> int:
-        found = self._read("followers.json", _FollowerCounter)
+        found = self._read_json_file("followers.json", _FollowerCounter)
         return found.next if found else 0
 
     def _list_journals(self) -> tuple[JournalDirectory, ...]:
@@ -299,7 +307,7 @@ class DataDirectory:
         found = [_read_journal_directory(folder / name, int(name)) for name in names if name.isdecimal()]
         return tuple(one for one in found if one is not None)
 
-    def _read(self, name: str, kind: type[T]) -> T | None:
+    def _read_json_file(self, name: str, kind: type[T]) -> T | None:
         path = self.path / name
         if not path.exists():
             return None
@@ -312,18 +320,18 @@ class DataDirectory:
 
     def _create_file(self, name: str, data: bytes) -> None:
         """Create a file atomically, and fsync it. Raise `FileExistsError` if it exists."""
-        temporary = self._write(name, data)
+        temporary = self._write_temporary_file(name, data)
         try:
             os.link(temporary, self.path / name)
         finally:
             temporary.unlink()
-        self._sync()
+        self._fsync_directory()
 
     def _replace_file(self, name: str, data: bytes) -> None:
-        self._write(name, data).rename(self.path / name)
-        self._sync()
+        self._write_temporary_file(name, data).rename(self.path / name)
+        self._fsync_directory()
 
-    def _write(self, name: str, data: bytes) -> Path:
+    def _write_temporary_file(self, name: str, data: bytes) -> Path:
         """Write and fsync a temporary file for `name`, and return its path."""
         temporary = self.path / f".{name}.{token_hex(4)}"
         with ExitStack() as undo:
@@ -332,16 +340,16 @@ class DataDirectory:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
                 file.flush()
-                machine.here.sync(file.fileno())
+                machine.current_machine.sync(file.fileno())
             undo.pop_all()
         return temporary
 
-    def _sync(self) -> None:
+    def _fsync_directory(self) -> None:
         RealFileSystem().sync_directory(self.path)
 
 
-def _new_record() -> SystemRecord:
-    return SystemRecord(RECORD_VERSION, token_hex(16), token_hex(16), token_hex(32))
+def _new_system_record() -> SystemRecord:
+    return SystemRecord(SYSTEM_RECORD_VERSION, token_hex(16), token_hex(16), token_hex(32))
 
 
 def _read_journal_directory(path: Path, number: int) -> JournalDirectory | None:
@@ -357,5 +365,5 @@ def _read_journal_directory(path: Path, number: int) -> JournalDirectory | None:
             "the file that identifies the follower cannot be decoded",
         ) from error
     stat = path.stat()
-    boot = machine.here.boot_id()
+    boot = machine.current_machine.boot_id()
     return JournalDirectory(number, owner.system_id, str(path), f"{boot}/{stat.st_dev}/{stat.st_ino}")

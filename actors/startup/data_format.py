@@ -11,11 +11,11 @@ from raylite.actors.cold.folder_store import open_existing_store
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, NotAllowed, ParameterError, Unavailable, UnsupportedVersion
-from raylite.policies.query import Failure, from_failure
+from raylite.policies.query import Failure, error_from_failure
 from raylite.policies.quorum import majority
 
 
-def check(path: Path, cold: str = "") -> None:
+def check_stored_formats(path: Path, cold: str = "") -> None:
     """Raise `UnsupportedVersion` if a data directory or its cold storage has an unknown format. Change nothing.
 
     Other faults are left to the start itself, which can go on without cold storage. Each actor checks the store's
@@ -28,15 +28,15 @@ def check(path: Path, cold: str = "") -> None:
     directory = DataDirectory(path)
     directory.check_format()
     with suppress(Corrupt, NotAllowed, ParameterError, Unavailable):
-        address = cold or directory.cold() or str(path / "cold")
-        store = open_existing_store(address, limits.CALL_SECONDS)
+        address = cold or directory.read_cold_storage_address() or str(path / "cold")
+        store = open_existing_store(address, limits.ACTOR_CALL_TIMEOUT_SECONDS)
         if store is not None:
-            marker.owner(store)
+            marker.find_store_owner(store)
 
 
-def check_follower_responses(answers: Iterable[object]) -> None:
+def check_followers_support_format(answers: Iterable[object]) -> None:
     """Raise `UnsupportedVersion` if so many followers responded with that error that the rest are no quorum."""
-    errors = [from_failure(one) for one in answers if isinstance(one, Failure)]
+    errors = [error_from_failure(one) for one in answers if isinstance(one, Failure)]
     refusals = [one for one in errors if isinstance(one, UnsupportedVersion)]
     if len(refusals) >= majority(limits.FOLLOWERS):
         raise refusals[0]

@@ -7,7 +7,7 @@ import warnings
 from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.storage.mounts import format_network_warning, network_file_system_type
 from raylite.actors.stream import ports
-from raylite.policies.port_range import MIN_PORT_COUNT, parse_port_range
+from raylite.policies.port_range import MIN_PORTS_IN_RANGE, parse_port_range
 from raylite.policies.system import Settings
 
 
@@ -16,18 +16,18 @@ def check_local_machine(settings: Settings, host: str) -> None:
 
     Warn if the data directory is on a network file system. Raise `Unreachable` if too few ports are free.
     """
-    directory, kind = inspect_machine(settings, host)
+    directory, kind = inspect_ports_and_file_system(settings, host)
     if kind:
         warn_of_network_disk(directory, kind)
 
 
-def inspect_machine(settings: Settings, host: str) -> tuple[str, str]:
+def inspect_ports_and_file_system(settings: Settings, host: str) -> tuple[str, str]:
     """Return the data directory's path, and the type of its network file system or "" if the disk is local.
 
     Raise `Unreachable` if too few ports are free.
     """
     if (allowed := parse_port_range(settings.config.actor_ports)) is not None:
-        ports.check_free_ports(host, allowed, MIN_PORT_COUNT)
+        ports.check_free_ports(host, allowed, MIN_PORTS_IN_RANGE)
     directory = node_data_directory(settings.data_dir, settings.virtual)
     return str(directory), network_file_system_type(directory)
 

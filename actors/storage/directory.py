@@ -25,75 +25,77 @@ from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
 
-DATABASE: Final = "database"
+DATABASE_FILE_NAME: Final = "database"
 READER_POSITION_FILE: Final = "marks"
 """The file in which a replica publishes its log position to readers on its node (`actors/replica/in_process.py`)."""
-_SCRATCH_PREFIX: Final = "scratch-"
+_SCRATCH_FOLDER_PREFIX: Final = "scratch-"
 _LOCK_FILE: Final = "lock"
-_RECORD_FILE: Final = "record"
-_TEMPORARY_RECORD_FILE: Final = "record.new"
-_KEYS_FILE: Final = "keys"
-_GENERATION_PREFIX: Final = "generation-"
+_METADATA_FILE: Final = "record"
+_TEMPORARY_METADATA_FILE: Final = "record.new"
+_IDEMPOTENCY_KEYS_FILE: Final = "keys"
+_GENERATION_FOLDER_PREFIX: Final = "generation-"
 _SPOOL_FOLDER: Final = "transfers"
 _GENERATION_DIGITS: Final = 8
 _SUBSTITUTE_DIRECTORY_INFIX: Final = ".fresh-"
 _DIRECTORY_ID_BYTES: Final = 16
 _CHECKSUM_BYTES: Final = 16
-_RECORD_VERSION: Final = 2
+_METADATA_VERSION: Final = 2
 _LOCK_POLL_SECONDS: Final = 0.02
 """The pause between attempts to lock a directory. It delays a takeover by at most this much."""
 
 
-class DatabaseFileRecord(msgspec.Struct, frozen=True):
+class DatabaseFileMetadata(msgspec.Struct, frozen=True):
     """The metadata, stored beside a database file, that says which log entries the file contains.
 
     The stored form has a checksum, because a flipped bit could yield a valid bookmark of another epoch.
 
     Attributes:
-        applied: The file contains every entry up to this one completely.
+        applied_position: The file contains every entry up to this one completely.
         goal: If set, the file may also contain parts of later entries up to this one. It must not be read until all
             entries up to the goal have been written to it again.
     """
 
     database_id: str
-    boot: str
-    applied: Bookmark
+    boot_id: str
+    applied_position: Bookmark
     goal: Bookmark | None = None
 
     def encode(self) -> bytes:
         """Encode the record as JSON with a checksum."""
         goal = str(self.goal) if self.goal else ""
-        stored = _StoredRecord(_RECORD_VERSION, self.database_id, self.boot, str(self.applied), goal)
+        stored = _StoredFileMetadata(
+            _METADATA_VERSION, self.database_id, self.boot_id, str(self.applied_position), goal
+        )
         return msgspec.json.encode(msgspec.structs.replace(stored, check=stored.checksum()))
 
     @classmethod
-    def decode(cls, encoded: bytes) -> DatabaseFileRecord:
+    def decode(cls, encoded: bytes) -> DatabaseFileMetadata:
         """Decode a stored record. Raise `Corrupt` if it is invalid."""
         try:
-            stored = msgspec.json.decode(encoded, type=_StoredRecord)
+            stored = msgspec.json.decode(encoded, type=_StoredFileMetadata)
             goal = Bookmark.parse(stored.goal) if stored.goal else None
             applied = Bookmark.parse(stored.applied)
         except (ValueError, RecursionError, BookmarkError) as error:  # includes invalid UTF-8
             raise Corrupt(
                 "the metadata of a local database copy",
-                f"file `{_RECORD_FILE}`",
+                f"file `{_METADATA_FILE}`",
                 "the file cannot be decoded",
             ) from error
-        if stored.version != _RECORD_VERSION:
+        if stored.version != _METADATA_VERSION:
             raise Corrupt(
                 "the metadata of a local database copy",
-                f"file `{_RECORD_FILE}`",
+                f"file `{_METADATA_FILE}`",
                 f"unexpected format version {stored.version}",
             )
         if stored.check != stored.checksum():
             raise Corrupt(
-                "the metadata of a local database copy", f"file `{_RECORD_FILE}`", "checksum mismatch"
+                "the metadata of a local database copy", f"file `{_METADATA_FILE}`", "checksum mismatch"
             )
         return cls(stored.database_id, stored.boot, applied, goal)
 
 
-class _StoredRecord(msgspec.Struct, frozen=True):
-    """The JSON form of a `DatabaseFileRecord`. Its keys are part of the stored format."""
+class _StoredFileMetadata(msgspec.Struct, frozen=True):
+    """The JSON form of a `DatabaseFileMetadata`. Its keys are part of the stored format."""
 
     version: int
     database_id: str
@@ -109,19 +111,19 @@ class _StoredRecord(msgspec.Struct, frozen=True):
 
 
 class DatabaseDirectory:
-    """The directory of a primary or replica, locked by this process until `release` or until it exits.
+    """The directory of a primary or replica, locked by this process until `unlock` or until it exits.
 
     Attributes:
         id: 32 random hexadecimal digits, chosen when the directory is created.
     """
 
     def __init__(self, path: Path, lock: int, boot: str) -> None:
-        self.path, self.boot = path, boot
-        self._lock = lock
+        self.path, self.boot_id = path, boot
+        self._lock_descriptor = lock
         self.id = self._read_or_create_id()
 
     @classmethod
-    def claim(cls, path: Path, seconds: float) -> Self:
+    def create_and_lock(cls, path: Path, seconds: float) -> Self:
         """Create the directory if needed and lock it. Raise `Unreachable` if it is still locked after `seconds`."""
         while True:
             try:
@@ -138,11 +140,11 @@ class DatabaseDirectory:
                     str(path), f"the directory is locked by another process (waited {seconds:g} s)"
                 ) from error
             if _is_same_file(path / _LOCK_FILE, lock):
-                return cls(path, lock, machine.here.boot_id())
+                return cls(path, lock, machine.current_machine.boot_id())
             os.close(lock)
 
     @classmethod
-    async def acquire(cls, path: Path, seconds: float) -> Self:
+    async def lock_or_create_substitute_async(cls, path: Path, seconds: float) -> Self:
         """Lock the directory `path`. If it stays locked for `seconds`, create and lock a sibling directory instead.
 
         The wait holds no thread and can be cancelled. Temporary files of earlier owners are removed.
@@ -150,17 +152,22 @@ class DatabaseDirectory:
         deadline = machine.boottime() + seconds
         while machine.boottime() < deadline:
             with contextlib.suppress(Unreachable):
-                return await threads.run(cls._lock_and_clean_up, path, 0.0, discard=cls.release)
+                return await threads.run_in_thread(cls._lock_and_clean_up, path, 0.0, discard=cls.unlock)
             await asyncio.sleep(_LOCK_POLL_SECONDS)
-        return await threads.run(cls.lock_or_create_substitute, path, 0.0, discard=cls.release)
+        return await threads.run_in_thread(cls.lock_or_create_substitute, path, 0.0, discard=cls.unlock)
 
     @classmethod
     def lock_or_create_substitute(cls, path: Path, seconds: float) -> Self:
-        """Lock the directory `path`, or else a new sibling directory. This is the blocking form of `acquire`."""
+        """Lock the directory `path`, or else a new sibling directory.
+
+        This is the blocking form of `lock_or_create_substitute_async`.
+        """
         try:
             return cls._lock_and_clean_up(path, seconds)
         except Unreachable:
-            return cls.claim(path.with_name(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}{token_hex(4)}"), 0)
+            return cls.create_and_lock(
+                path.with_name(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}{token_hex(4)}"), 0
+            )
 
     @classmethod
     def _lock_and_clean_up(cls, path: Path, seconds: float) -> Self:
@@ -168,11 +175,11 @@ class DatabaseDirectory:
 
         Remove its temporary folders, and unused siblings that were created while it was locked.
         """
-        directory = cls.claim(path, seconds)
+        directory = cls.create_and_lock(path, seconds)
         with contextlib.ExitStack() as undo:
-            undo.callback(directory.release)
+            undo.callback(directory.unlock)
             for name in sorted(os.listdir(path)):
-                if name == _SPOOL_FOLDER or name.startswith(_SCRATCH_PREFIX):
+                if name == _SPOOL_FOLDER or name.startswith(_SCRATCH_FOLDER_PREFIX):
                     shutil.rmtree(path / name, ignore_errors=True)
             for name in sorted(os.listdir(path.parent)):
                 if name.startswith(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}"):
@@ -181,23 +188,23 @@ class DatabaseDirectory:
             undo.pop_all()
         return directory
 
-    def release(self) -> None:
+    def unlock(self) -> None:
         """Unlock the directory. No file in it may still be in use."""
-        lock, self._lock = self._lock, -1
+        lock, self._lock_descriptor = self._lock_descriptor, -1
         if lock >= 0:
             os.close(lock)
 
-    def read_record(self) -> DatabaseFileRecord | None:
+    def read_file_metadata(self) -> DatabaseFileMetadata | None:
         """Return the metadata that says which log entries the database file contains, or None if there is none.
 
         Raises `Corrupt` if the metadata is invalid.
         """
         try:
-            return DatabaseFileRecord.decode((self.path / _RECORD_FILE).read_bytes())
+            return DatabaseFileMetadata.decode((self.path / _METADATA_FILE).read_bytes())
         except FileNotFoundError:
             return None
 
-    def write_record(self, record: DatabaseFileRecord) -> None:
+    def write_file_metadata(self, record: DatabaseFileMetadata) -> None:
         """Atomically replace the metadata that says which log entries the database file contains.
 
         On failure, this raises `StorageFull` or OSError and leaves the old metadata. An existing metadata file is
@@ -207,12 +214,12 @@ class DatabaseDirectory:
         encoded = record.encode()
         try:
             try:
-                with (self.path / _RECORD_FILE).open("r+b", buffering=0) as file:
+                with (self.path / _METADATA_FILE).open("r+b", buffering=0) as file:
                     padded = encoded.ljust(os.fstat(file.fileno()).st_size)
                     write_all(file.fileno(), padded, 0, str(self.path))
             except FileNotFoundError:
-                (self.path / _TEMPORARY_RECORD_FILE).write_bytes(encoded)
-                os.replace(self.path / _TEMPORARY_RECORD_FILE, self.path / _RECORD_FILE)
+                (self.path / _TEMPORARY_METADATA_FILE).write_bytes(encoded)
+                os.replace(self.path / _TEMPORARY_METADATA_FILE, self.path / _METADATA_FILE)
         except OSError as error:
             raise as_storage_full(error, str(self.path)) from error
 
@@ -222,16 +229,17 @@ class DatabaseDirectory:
         If none were saved there, the result is an empty table in which all keys up to that position count as evicted.
         """
         try:
-            return decode_keys_file(applied, (self.path / _KEYS_FILE).read_bytes())
+            return decode_idempotency_keys_file(applied, (self.path / _IDEMPOTENCY_KEYS_FILE).read_bytes())
         except (FileNotFoundError, Corrupt):
             return IdempotencyKeys(applied.sequence)
 
     def write_idempotency_keys(self, applied: Bookmark, keys: IdempotencyKeys) -> None:
         """Save the idempotency keys as of entry `applied`. Raises `StorageFull` or OSError."""
-        sealed = encode_keys_file(applied, keys)
+        sealed = encode_idempotency_keys_file(applied, keys)
         try:  # ext4 also flushes a file that was truncated to zero, so the old contents are overwritten
             with open(
-                os.open(self.path / _KEYS_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb"
+                os.open(self.path / _IDEMPOTENCY_KEYS_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666),
+                "wb",
             ) as file:
                 file.write(sealed)
                 file.truncate()
@@ -239,53 +247,53 @@ class DatabaseDirectory:
             raise as_storage_full(error, str(self.path)) from error
 
     @property
-    def spool(self) -> Path:
+    def spool_folder(self) -> Path:
         """The folder for the temporary files of imports and exports."""
         return self.path / _SPOOL_FOLDER
 
-    def invalidate(self) -> None:
+    def invalidate_database_file(self) -> None:
         """Delete the database file's metadata, so that the directory's next owner does not reuse the file."""
-        (self.path / _RECORD_FILE).unlink(missing_ok=True)
+        (self.path / _METADATA_FILE).unlink(missing_ok=True)
 
     def is_invalidated(self) -> bool:
         """Return whether a database file was created here but has no metadata, as after its owner found it corrupt."""
-        return not (self.path / _RECORD_FILE).exists() and bool(self.folders())
+        return not (self.path / _METADATA_FILE).exists() and bool(self.generation_folders())
 
-    def folders(self) -> list[Path]:
+    def generation_folders(self) -> list[Path]:
         """Return the generation folders, oldest first.
 
         Each owner of the directory creates one for the database file.
         """
-        return sorted(self.path.glob(f"{_GENERATION_PREFIX}{'[0-9]' * _GENERATION_DIGITS}"))
+        return sorted(self.path.glob(f"{_GENERATION_FOLDER_PREFIX}{'[0-9]' * _GENERATION_DIGITS}"))
 
     def create_generation_folder(self) -> Path:
         """Create and return the next numbered folder for the database file. Raises `StorageFull` or OSError."""
-        folders = self.folders()
-        number = int(folders[-1].name.removeprefix(_GENERATION_PREFIX)) + 1 if folders else 1
-        folder = self.folder(number)
+        folders = self.generation_folders()
+        number = int(folders[-1].name.removeprefix(_GENERATION_FOLDER_PREFIX)) + 1 if folders else 1
+        folder = self.generation_folder(number)
         try:
             folder.mkdir()
         except OSError as error:
             raise as_storage_full(error, str(folder)) from error
         return folder
 
-    def folder(self, number: int) -> Path:
+    def generation_folder(self, number: int) -> Path:
         """Return the path of the folder that holds generation `number` of the database file. Numbers start at 1."""
-        return self.path / f"{_GENERATION_PREFIX}{number:0{_GENERATION_DIGITS}}"
+        return self.path / f"{_GENERATION_FOLDER_PREFIX}{number:0{_GENERATION_DIGITS}}"
 
     def _read_or_create_id(self) -> str:
-        text = os.pread(self._lock, 2 * _DIRECTORY_ID_BYTES, 0).decode("ascii", "replace")
+        text = os.pread(self._lock_descriptor, 2 * _DIRECTORY_ID_BYTES, 0).decode("ascii", "replace")
         if len(text) == 2 * _DIRECTORY_ID_BYTES and set(text) <= set("0123456789abcdef"):
             return text
         text = token_hex(_DIRECTORY_ID_BYTES)
-        os.ftruncate(self._lock, 0)
-        os.pwrite(self._lock, text.encode(), 0)
+        os.ftruncate(self._lock_descriptor, 0)
+        os.pwrite(self._lock_descriptor, text.encode(), 0)
         return text
 
 
 def new_scratch_folder_path(directory: Path) -> Path:
     """Return an unused path for a temporary folder in a database directory. The next owner removes leftovers."""
-    return directory / f"{_SCRATCH_PREFIX}{token_hex(8)}"
+    return directory / f"{_SCRATCH_FOLDER_PREFIX}{token_hex(8)}"
 
 
 def list_generation_folders(path: Path) -> list[Path]:
@@ -294,16 +302,16 @@ def list_generation_folders(path: Path) -> list[Path]:
     A substitute is a sibling directory that a process created because `path` was locked.
     """
     paths = [path, *path.parent.glob(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}*")]
-    return [folder for one in paths for folder in one.glob(f"{_GENERATION_PREFIX}*")]
+    return [folder for one in paths for folder in one.glob(f"{_GENERATION_FOLDER_PREFIX}*")]
 
 
-def encode_keys_file(applied: Bookmark, keys: IdempotencyKeys) -> bytes:
+def encode_idempotency_keys_file(applied: Bookmark, keys: IdempotencyKeys) -> bytes:
     """Return the contents of the `keys` file: a checksum, the position `applied` and the idempotency keys."""
     body = str(applied).encode() + keys.encode()
     return blake2b(body, digest_size=_CHECKSUM_BYTES).digest() + body
 
 
-def decode_keys_file(applied: Bookmark, data: bytes) -> IdempotencyKeys:
+def decode_idempotency_keys_file(applied: Bookmark, data: bytes) -> IdempotencyKeys:
     """Decode a `keys` file. Raise `Corrupt` if it is invalid, or was saved at a position other than `applied`.
 
     The file has a checksum because nothing else would reveal a changed key or outcome.
@@ -329,7 +337,7 @@ def _is_same_file(path: Path, descriptor: int) -> bool:
     return (found.st_dev, found.st_ino) == (mine.st_dev, mine.st_ino)
 
 
-def stop_readers(folder: Path) -> None:
+def stop_in_process_readers(folder: Path) -> None:
     """Stop client processes from reading the database file in this folder directly, and wait for running reads to end.
 
     Readers hold a shared lock on the `marks` file. Raises `Corrupt` if one of them does not finish in time.
@@ -355,7 +363,7 @@ def remove_generation(folder: Path) -> None:
     Its readers are stopped first, or they could mistake old data for current.
     """
     with contextlib.suppress(Corrupt):  # a reader that does not finish already has its files open
-        stop_readers(folder)
+        stop_in_process_readers(folder)
     shutil.rmtree(folder)
 
 
@@ -378,33 +386,39 @@ def remove_restored_files(cache: Path, database_id: str) -> None:
 
 def _remove_directory(path: Path) -> None:
     """Delete the directory of one primary or replica. Raise `Unreachable` while a process uses it."""
-    directory = DatabaseDirectory.claim(path, 0)
+    directory = DatabaseDirectory.create_and_lock(path, 0)
     try:
-        for generation in directory.folders():
+        for generation in directory.generation_folders():
             with contextlib.suppress(OSError):
                 remove_generation(generation)
         shutil.rmtree(path, ignore_errors=True)
     finally:
-        directory.release()
+        directory.unlock()
 
 
 class UnusedDirectoryCleaner:
     """Deletes a node's unused database directories, such as those left by a primary that now runs on another node.
 
-    Every new owner of a directory creates a generation. `_since` holds the `boottime` at which each directory's newest
-    generation was first seen.
+    Every new owner of a directory creates a generation. `_first_seen_at_by_generation` holds the `boottime` at which
+    each directory's newest generation was first seen.
     """
 
     def __init__(self, databases: Path) -> None:
-        self._databases = databases
-        self._since: dict[str, float] = {}
+        self._databases_root = databases
+        self._first_seen_at_by_generation: dict[str, float] = {}
 
-    def remove(self, now: float, seconds: float) -> None:
+    def remove_unused_directories(self, now: float, seconds: float) -> None:
         """Delete the unlocked database directories that have had no new owner for `seconds`. This blocks."""
-        self._since = {one: self._since.get(one, now) for one in self._newest_generations()}
-        for generation in [one for one, since in self._since.items() if now - since >= seconds]:
-            self._since[generation] = now  # if it is still in use, wait a full period before the next attempt
-            copy = (self._databases / generation).parent
+        self._first_seen_at_by_generation = {
+            one: self._first_seen_at_by_generation.get(one, now) for one in self._newest_generations()
+        }
+        for generation in [
+            one for one, since in self._first_seen_at_by_generation.items() if now - since >= seconds
+        ]:
+            self._first_seen_at_by_generation[generation] = (
+                now  # if it is still in use, wait a full period before the next attempt
+            )
+            copy = (self._databases_root / generation).parent
             with contextlib.suppress(Error, OSError):
                 _remove_directory(copy)
                 copy.parent.rmdir()
@@ -414,11 +428,12 @@ class UnusedDirectoryCleaner:
 
         The paths are strings, because `Path` objects are too costly for 50,000 databases.
         """
-        for database in _list_names_or_empty(str(self._databases)):
-            for copy in _list_names_or_empty(f"{self._databases}/{database}"):
-                names = _list_names_or_empty(f"{self._databases}/{database}/{copy}")
+        for database in _list_names_or_empty(str(self._databases_root)):
+            for copy in _list_names_or_empty(f"{self._databases_root}/{database}"):
+                names = _list_names_or_empty(f"{self._databases_root}/{database}/{copy}")
                 newest = max(
-                    (one for one in names if one.startswith(_GENERATION_PREFIX)), default=_GENERATION_PREFIX
+                    (one for one in names if one.startswith(_GENERATION_FOLDER_PREFIX)),
+                    default=_GENERATION_FOLDER_PREFIX,
                 )
                 yield f"{database}/{copy}/{newest}"
 

@@ -1,6 +1,6 @@
 """Interfaces for disk access, so that tests can count each call and make it fail.
 
-A follower's journal uses `FileSystem`, and a replica uses `WalIo`.
+A follower's journal uses `FileSystem`, and a replica uses `WalFileOperations`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.machine import describe_cause
+from raylite.actors.platform.machine import describe_exception
 from raylite.actors.platform.transfer_files import NO_SPACE_ERRNOS
 from raylite.policies.errors import StorageFull
 
@@ -32,7 +32,7 @@ def translate_disk_full(directory: Path) -> Generator[None]:
     except OSError as error:
         if not is_disk_full(error):
             raise
-        raise StorageFull(str(directory), describe_cause(error, str(directory))) from error
+        raise StorageFull(str(directory), describe_exception(error, str(directory))) from error
 
 
 class FileSystem(Protocol):
@@ -78,7 +78,7 @@ class FileSystem(Protocol):
         """Durably create a directory and its parents, unless they exist."""
         ...
 
-    def names(self, path: Path) -> list[str]:
+    def list_directory(self, path: Path) -> list[str]:
         """Return the sorted names in a directory."""
         ...
 
@@ -135,7 +135,7 @@ class RealFileSystem:
 
     def allocate(self, descriptor: int, size: int) -> None:
         """Extend the file with zeros to at least `size` bytes, and reserve its disk blocks."""
-        machine.here.allocate(descriptor, 0, size)
+        machine.current_machine.allocate(descriptor, 0, size)
 
     def truncate(self, descriptor: int, size: int) -> None:
         """Set the file's size to `size` bytes."""
@@ -143,13 +143,13 @@ class RealFileSystem:
 
     def fdatasync(self, descriptor: int) -> None:
         """Make the file's contents and size durable."""
-        machine.here.sync_data(descriptor)
+        machine.current_machine.sync_data(descriptor)
 
     def sync_directory(self, path: Path) -> None:
         """Fsync a directory, which makes changes to its file names durable."""
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            machine.here.sync(descriptor)
+            machine.current_machine.sync(descriptor)
         finally:
             os.close(descriptor)
 
@@ -161,7 +161,7 @@ class RealFileSystem:
         path.mkdir(exist_ok=True)
         self.sync_directory(path.parent)
 
-    def names(self, path: Path) -> list[str]:
+    def list_directory(self, path: Path) -> list[str]:
         """Return the sorted names in a directory."""
         return sorted(os.listdir(path))
 
@@ -187,7 +187,7 @@ class RealFileSystem:
             descriptor = self.open(path, create=True)
             undo.callback(os.close, descriptor)
             while not _try_lock(descriptor, deadline):
-                machine.here.sleep(_LOCK_RETRY_SECONDS)
+                machine.current_machine.sleep(_LOCK_RETRY_SECONDS)
             undo.pop_all()
         return descriptor
 
@@ -195,7 +195,7 @@ class RealFileSystem:
 def _try_lock(descriptor: int, deadline: float) -> bool:
     """Try to lock a file and return whether that succeeded. After the deadline, raise `BlockingIOError` instead."""
     try:
-        machine.here.lock_file(descriptor)
+        machine.current_machine.lock_file(descriptor)
     except BlockingIOError:
         if machine.boottime() >= deadline:
             raise
@@ -203,43 +203,43 @@ def _try_lock(descriptor: int, deadline: float) -> bool:
     return True
 
 
-class WalIo(Protocol):
+class WalFileOperations(Protocol):
     """The operations with which a replica writes SQLite's `-wal` and `-shm` files.
 
-    Once `barrier` has returned, every other process sees the writes in the order of the calls.
+    Once `memory_barrier` has returned, every other process sees the writes in the order of the calls.
     """
 
     def write(self, fd: int, data: bytes | bytearray, offset: int) -> None:
         """Write all of `data` to a file. After `StorageFull` or OSError, any part of it may have been written."""
 
-    def put(self, cells: memoryview, index: int, value: int) -> None:
+    def store_atomically(self, cells: memoryview, index: int, value: int) -> None:
         """Atomically store an aligned 16-bit or 32-bit integer in the memory-mapped `-shm` file."""
 
-    def copy(self, target: memoryview, offset: int, data: bytes) -> None:
+    def copy_to_mapped_memory(self, target: memoryview, offset: int, data: bytes) -> None:
         """Copy bytes into mapped memory."""
 
-    def barrier(self) -> None:
+    def memory_barrier(self) -> None:
         """Issue a memory barrier, so that no later store becomes visible before an earlier one."""
 
 
-class RealWalIo:
-    """The implementation of `WalIo` that writes to real files and memory."""
+class RealWalFileOperations:
+    """The implementation of `WalFileOperations` that writes to real files and memory."""
 
     def write(self, fd: int, data: bytes | bytearray, offset: int) -> None:
         """Write all of `data` at `offset`. Raise `StorageFull` if space runs out."""
         write_all(fd, data, offset, "a replica's WAL")
 
-    def put(self, cells: memoryview, index: int, value: int) -> None:
+    def store_atomically(self, cells: memoryview, index: int, value: int) -> None:
         """Atomically store an aligned integer in the memory-mapped `-shm` file."""
         cells[index] = value
 
-    def copy(self, target: memoryview, offset: int, data: bytes) -> None:
+    def copy_to_mapped_memory(self, target: memoryview, offset: int, data: bytes) -> None:
         """Copy bytes into mapped memory."""
         target[offset : offset + len(data)] = data
 
-    def barrier(self) -> None:
+    def memory_barrier(self) -> None:
         """Issue a memory barrier, so that no later store becomes visible before an earlier one."""
-        machine.here.memory_barrier()
+        machine.current_machine.memory_barrier()
 
 
 def write_all(fd: int, data: bytes | bytearray | memoryview, offset: int, what: str) -> None:
@@ -254,4 +254,4 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, offset: int, what: 
 
 def as_storage_full(error: OSError, what: str) -> StorageFull | OSError:
     """Return `StorageFull` if the error means lack of space, and otherwise the error itself."""
-    return StorageFull(what, describe_cause(error, what)) if is_disk_full(error) else error
+    return StorageFull(what, describe_exception(error, what)) if is_disk_full(error) else error

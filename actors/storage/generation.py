@@ -24,24 +24,24 @@ from typing import Final, Self
 
 import msgspec
 
-from raylite.actors.core.chunk import decode_pages, describe, encoded_outcomes_of
+from raylite.actors.core.chunk import decode_pages, encoded_write_outcomes, parse_chunk_metadata
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.directory import (
-    DATABASE,
+    DATABASE_FILE_NAME,
     DatabaseDirectory,
-    DatabaseFileRecord,
+    DatabaseFileMetadata,
     remove_generation,
-    stop_readers,
+    stop_in_process_readers,
 )
 from raylite.actors.storage.files import as_storage_full, write_all
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 
 _PAGE_COUNT_OFFSET: Final = 28
 
 
-class DatabaseGeneration:
+class DatabaseFileGeneration:
     """A database file in a folder that belongs to one process. Each new owner moves the file into a new folder.
 
     When that folder is created, no other process has the file open.
@@ -49,46 +49,52 @@ class DatabaseGeneration:
     Attributes:
         reset_reason: Why the previous file was replaced by an empty one. Empty if it was reused, or if there was none.
         is_new: Whether the file was created instead of taken over from the previous generation.
-        keys: The idempotency keys as of the entry `applied`. The primary and its replay keep them in step with it.
+        idempotency_keys: The idempotency keys as of the entry `applied`. The primary and its replay keep them in step
+            with it.
     """
 
     def __init__(
         self,
         directory: DatabaseDirectory,
         path: Path,
-        record: DatabaseFileRecord,
+        record: DatabaseFileMetadata,
         reset_reason: str,
         *,
         is_new: bool = True,
     ) -> None:
-        self.directory, self.path, self.record, self.reset_reason = directory, path, record, reset_reason
+        self.directory, self.folder_path, self.file_metadata, self.reset_reason = (
+            directory,
+            path,
+            record,
+            reset_reason,
+        )
         self.is_new = is_new
-        self.database = path / DATABASE
-        self.keys = directory.read_idempotency_keys(record.applied)
+        self.database_path = path / DATABASE_FILE_NAME
+        self.idempotency_keys = directory.read_idempotency_keys(record.applied_position)
         self._is_invalidated = False
 
     @classmethod
-    def begin(cls, directory: DatabaseDirectory, database_id: str) -> DatabaseGeneration:
+    def create_from_previous(cls, directory: DatabaseDirectory, database_id: str) -> DatabaseFileGeneration:
         """Move the previous owner's database file into a new folder.
 
         Start with an empty file if its metadata is invalid.
 
-        If the metadata has a replay target, the file may contain partly applied entries (see `DatabaseFileRecord`).
+        If the metadata has a replay target, the file may contain partly applied entries (see `DatabaseFileMetadata`).
         """
         try:
             record, database = _find_database_file(directory, database_id)
-            stop_readers(database.parent)
+            stop_in_process_readers(database.parent)
         except Corrupt as error:
             return cls.create_empty(directory, database_id, error.summary)
         if record is None:
             return cls.create_empty(directory, database_id, "")
         folder = directory.create_generation_folder()
-        os.replace(database, folder / DATABASE)
+        os.replace(database, folder / DATABASE_FILE_NAME)
         _remove_other_generations(directory, folder)
         generation = cls(directory, folder, record, "", is_new=False)
         if record.goal:
             try:
-                generation._extend_to_header_size()
+                generation._extend_to_size_in_header()
             except OSError as error:
                 return cls.create_empty(
                     directory, database_id, f"page 1 gives an invalid database size: {error}"
@@ -98,7 +104,7 @@ class DatabaseGeneration:
     @classmethod
     def create_empty(
         cls, directory: DatabaseDirectory, database_id: str, reset_reason: str
-    ) -> DatabaseGeneration:
+    ) -> DatabaseFileGeneration:
         """Create a new folder with an empty database at the start of the log, and delete the earlier folders."""
 
         def write(path: Path) -> None:
@@ -109,77 +115,79 @@ class DatabaseGeneration:
 
         return cls._create(
             directory,
-            DatabaseFileRecord(database_id, directory.boot, origin(database_id)),
+            DatabaseFileMetadata(database_id, directory.boot_id, initial_bookmark(database_id)),
             write,
             reset_reason,
         )
 
     @classmethod
-    def seed(cls, path: Path, database_id: str, applied: Bookmark, write: Callable[[Path], None]) -> None:
+    def seed_directory(
+        cls, path: Path, database_id: str, applied: Bookmark, write: Callable[[Path], None]
+    ) -> None:
         """Put a database file at log position `applied` into the directory `path`, for the next process that locks it.
 
         The callback `write` creates the file. Raises `Unreachable` if a process uses the directory. If `write` raises,
         the directory has no usable file.
         """
-        directory = DatabaseDirectory.claim(path, 0)
+        directory = DatabaseDirectory.create_and_lock(path, 0)
         try:
-            cls._create(directory, DatabaseFileRecord(database_id, directory.boot, applied), write, "")
+            cls._create(directory, DatabaseFileMetadata(database_id, directory.boot_id, applied), write, "")
         finally:
-            directory.release()
+            directory.unlock()
 
     @staticmethod
-    def remove_unused_seed(path: Path) -> None:
-        """Delete a directory that `seed` prepared, unless a process has used it or is using it."""
+    def remove_unused_seeded_directory(path: Path) -> None:
+        """Delete a directory that `seed_directory` prepared, unless a process has used it or is using it."""
         if not path.is_dir():
             return
         try:
-            directory = DatabaseDirectory.claim(path, 0)
+            directory = DatabaseDirectory.create_and_lock(path, 0)
         except Unreachable:
             return
         try:
-            if directory.folders() == [directory.folder(1)]:
+            if directory.generation_folders() == [directory.generation_folder(1)]:
                 shutil.rmtree(path)
         finally:
-            directory.release()
+            directory.unlock()
 
     @classmethod
     def _create(
         cls,
         directory: DatabaseDirectory,
-        record: DatabaseFileRecord,
+        record: DatabaseFileMetadata,
         write: Callable[[Path], None],
         reset_reason: str,
-    ) -> DatabaseGeneration:
-        directory.invalidate()
+    ) -> DatabaseFileGeneration:
+        directory.invalidate_database_file()
         folder = directory.create_generation_folder()
         _remove_other_generations(directory, folder)
-        write(folder / DATABASE)
-        directory.write_record(record)
+        write(folder / DATABASE_FILE_NAME)
+        directory.write_file_metadata(record)
         return cls(directory, folder, record, reset_reason)
 
     @property
-    def applied(self) -> Bookmark:
+    def applied_position(self) -> Bookmark:
         """The position up to which the database file certainly contains every entry."""
-        return self.record.applied
+        return self.file_metadata.applied_position
 
     @property
-    def goal(self) -> Bookmark | None:
+    def replay_target_position(self) -> Bookmark | None:
         """The position up to which the file may contain partly applied entries, or None."""
-        return self.record.goal
+        return self.file_metadata.goal
 
-    def set_goal_position(self, goal: Bookmark) -> None:
+    def set_replay_target_position(self, goal: Bookmark) -> None:
         """Record that the committed entries up to `goal` are about to be written. Call this before writing them.
 
         Raises `Corrupt` if the file may already contain parts of later entries.
         """
-        if self.record.goal and self.record.goal.sequence > goal.sequence:
+        if self.file_metadata.goal and self.file_metadata.goal.sequence > goal.sequence:
             raise Corrupt(
                 "a database copy",
-                f"partly updated to bookmark {self.record.goal}",
+                f"partly updated to bookmark {self.file_metadata.goal}",
                 f"the file may contain newer writes than the state to which it must be rebuilt ({goal})",
             )
-        if goal != self.record.goal and goal.digest != self.record.applied.digest:
-            self._replace_record(msgspec.structs.replace(self.record, goal=goal))
+        if goal != self.file_metadata.goal and goal.digest != self.file_metadata.applied_position.digest:
+            self._replace_file_metadata(msgspec.structs.replace(self.file_metadata, goal=goal))
 
     def set_applied_position(self, applied: Bookmark, keys: IdempotencyKeys | None = None) -> None:
         """Record that the file contains every entry up to `applied`. Later entries may be partly applied.
@@ -188,13 +196,15 @@ class DatabaseGeneration:
         """
         if keys is not None:
             self.directory.write_idempotency_keys(applied, keys)
-            self.keys = keys
-        goal = self.record.goal
+            self.idempotency_keys = keys
+        goal = self.file_metadata.goal
         if goal is not None and goal.sequence > applied.sequence:
-            self._replace_record(msgspec.structs.replace(self.record, applied=applied))
-            self._extend_to_header_size()
-        elif goal or applied != self.record.applied:
-            self._replace_record(msgspec.structs.replace(self.record, applied=applied, goal=None))
+            self._replace_file_metadata(msgspec.structs.replace(self.file_metadata, applied_position=applied))
+            self._extend_to_size_in_header()
+        elif goal or applied != self.file_metadata.applied_position:
+            self._replace_file_metadata(
+                msgspec.structs.replace(self.file_metadata, applied_position=applied, goal=None)
+            )
 
     def invalidate(self) -> None:
         """Mark the database file as unusable, so that its next owner starts with an empty file.
@@ -202,17 +212,17 @@ class DatabaseGeneration:
         Any thread may call this.
         """
         self._is_invalidated = True
-        self.directory.invalidate()
+        self.directory.invalidate_database_file()
 
-    def _replace_record(self, record: DatabaseFileRecord) -> None:
-        self.directory.write_record(record)
-        self.record = record
+    def _replace_file_metadata(self, record: DatabaseFileMetadata) -> None:
+        self.directory.write_file_metadata(record)
+        self.file_metadata = record
         if self._is_invalidated:  # another thread called `invalidate` in the meantime
-            self.directory.invalidate()
+            self.directory.invalidate_database_file()
 
-    def _extend_to_header_size(self) -> None:
+    def _extend_to_size_in_header(self) -> None:
         """Extend the file to the size in its header, or SQLite would reject it. Replay fills in the missing pages."""
-        with self.database.open("r+b") as file:
+        with self.database_path.open("r+b") as file:
             head = file.read(_PAGE_COUNT_OFFSET + 4)
             size = int.from_bytes(head[_PAGE_COUNT_OFFSET:]) * PAGE_SIZE
             if os.fstat(file.fileno()).st_size < size:
@@ -221,15 +231,15 @@ class DatabaseGeneration:
 
 def _find_database_file(
     directory: DatabaseDirectory, database_id: str
-) -> tuple[DatabaseFileRecord | None, Path]:
+) -> tuple[DatabaseFileMetadata | None, Path]:
     """Return the directory's stored metadata and the path of its database file, or raise `Corrupt`.
 
     If there is no metadata, the result is None and a meaningless path.
     """
-    record = directory.read_record()
+    record = directory.read_file_metadata()
     if record is None:
         return None, directory.path
-    if record.database_id != database_id or record.boot != directory.boot:
+    if record.database_id != database_id or record.boot_id != directory.boot_id:
         raise Corrupt(
             "a database copy",
             str(directory.path),
@@ -237,7 +247,11 @@ def _find_database_file(
             if record.database_id != database_id
             else "the machine has rebooted, and the copy may have lost writes because it is not fsynced",
         )
-    found = [folder / DATABASE for folder in directory.folders() if (folder / DATABASE).exists()]
+    found = [
+        folder / DATABASE_FILE_NAME
+        for folder in directory.generation_folders()
+        if (folder / DATABASE_FILE_NAME).exists()
+    ]
     if len(found) != 1:
         raise Corrupt(
             "a database copy", str(directory.path), f"found {len(found)} database files, expected 1"
@@ -253,7 +267,7 @@ def _find_database_file(
 
 
 def _remove_other_generations(directory: DatabaseDirectory, kept: Path) -> None:
-    for folder in directory.folders():
+    for folder in directory.generation_folders():
         if folder != kept:
             remove_generation(folder)
 
@@ -266,58 +280,68 @@ class DatabaseFileReplay:
     replay's target beyond `position` is kept.
     """
 
-    def __init__(self, generation: DatabaseGeneration, position: Bookmark) -> None:
-        self.position, self.reached = position, generation.applied
+    def __init__(self, generation: DatabaseFileGeneration, position: Bookmark) -> None:
+        self.target_position, self.reached_position = position, generation.applied_position
         self._generation = generation
-        goal = generation.goal
+        goal = generation.replay_target_position
         # A goal of an earlier epoch cannot come after `position` in any log.
-        self._ends_before_old_goal = bool(
+        self._ends_before_previous_target = bool(
             goal and goal.sequence > position.sequence and goal.epoch >= position.epoch
         )
-        self._old_goal = None if self._ends_before_old_goal else goal
-        self._keys = generation.keys.copy()
+        self._previous_target_position = None if self._ends_before_previous_target else goal
+        self._idempotency_keys = generation.idempotency_keys.copy()
         self._is_at_entry_end = True
         self._fd = -1
 
     def __enter__(self) -> Self:
-        if not self._ends_before_old_goal:
-            self._generation.set_goal_position(self.position)
-        self._fd = os.open(self._generation.database, os.O_RDWR | os.O_CLOEXEC)
+        if not self._ends_before_previous_target:
+            self._generation.set_replay_target_position(self.target_position)
+        self._fd = os.open(self._generation.database_path, os.O_RDWR | os.O_CLOEXEC)
         return self
 
-    def write(self, encoded: bytes | memoryview) -> Bookmark:
+    def apply_chunk(self, encoded: bytes | memoryview) -> Bookmark:
         """Apply the next chunk and return its position. Raise `Corrupt` if it is out of order, or `StorageFull`."""
-        chunk = describe(self.reached, encoded)
+        chunk = parse_chunk_metadata(self.reached_position, encoded)
         header, pages = decode_pages(encoded)
-        if self.reached == self.position or (pages.numbers and header.page_size != PAGE_SIZE):
+        if self.reached_position == self.target_position or (
+            pages.page_numbers and header.page_size != PAGE_SIZE
+        ):
             raise Corrupt(
                 "the log that was being applied to a database copy",
                 f"entry {chunk.position}",
-                f"the log should have ended at bookmark {self.position}, before this entry"
-                if self.reached == self.position
+                f"the log should have ended at bookmark {self.target_position}, before this entry"
+                if self.reached_position == self.target_position
                 else f"the entry has a page size of {header.page_size} instead of {PAGE_SIZE}",
             )
-        for number, content in zip(pages.numbers, pages.contents, strict=True):
-            write_all(self._fd, content, (number - 1) * PAGE_SIZE, str(self._generation.database))
-        if header.last and header.database_pages:
-            os.ftruncate(self._fd, header.database_pages * PAGE_SIZE)
-        self._keys.add(chunk.position.sequence, encoded_outcomes_of(header))
-        self._advance(chunk.position, whole=chunk.last)
+        for number, content in zip(pages.page_numbers, pages.contents, strict=True):
+            write_all(self._fd, content, (number - 1) * PAGE_SIZE, str(self._generation.database_path))
+        if header.is_last_in_entry and header.database_page_count:
+            os.ftruncate(self._fd, header.database_page_count * PAGE_SIZE)
+        self._idempotency_keys.add_encoded_outcomes(chunk.position.sequence, encoded_write_outcomes(header))
+        self._advance_position(chunk.position, whole=chunk.is_last_in_entry)
         return chunk.position
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         os.close(self._fd)
         if kind is not None:
             return
-        if self.reached.digest != self.position.digest or not self._is_at_entry_end or self._old_goal:
+        if (
+            self.reached_position.digest != self.target_position.digest
+            or not self._is_at_entry_end
+            or self._previous_target_position
+        ):
             raise Corrupt(
                 "the log that was being applied to a database copy",
-                f"last entry {self.reached}",
-                f"the log did not reach the target entry {self._old_goal or self.position}",
+                f"last entry {self.reached_position}",
+                f"the log did not reach the target entry {self._previous_target_position or self.target_position}",
             )
-        self._generation.set_applied_position(self.position, self._keys)
+        self._generation.set_applied_position(self.target_position, self._idempotency_keys)
 
-    def _advance(self, position: Bookmark, *, whole: bool) -> None:
-        self.reached, self._is_at_entry_end = position, whole
-        if whole and self._old_goal and self._old_goal.digest == position.digest:
-            self._old_goal = None
+    def _advance_position(self, position: Bookmark, *, whole: bool) -> None:
+        self.reached_position, self._is_at_entry_end = position, whole
+        if (
+            whole
+            and self._previous_target_position
+            and self._previous_target_position.digest == position.digest
+        ):
+            self._previous_target_position = None

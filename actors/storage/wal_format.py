@@ -28,7 +28,7 @@ _BTREE_HEADER_STRUCT = struct.Struct(">BHHHB")
 _TABLE_LEAF_PAGE_TYPE: Final = 13
 
 
-def _empty_database() -> bytes:
+def _build_empty_database() -> bytes:
     header = _DATABASE_HEADER_STRUCT.pack(
         b"SQLite format 3\0",
         PAGE_SIZE,
@@ -52,7 +52,7 @@ def _empty_database() -> bytes:
     return (header + schema).ljust(PAGE_SIZE, b"\0")
 
 
-EMPTY_DATABASE: Final[bytes] = _empty_database()
+EMPTY_DATABASE: Final[bytes] = _build_empty_database()
 """The empty database from which every log starts: page 1 in WAL mode, with the same bytes on every machine.
 
 It follows https://sqlite.org/fileformat2.html, sections 1.3 and 1.6: 4096-byte pages, UTF-8, and write and read version
@@ -68,14 +68,14 @@ WordArray = npt.NDArray[np.uint32]
 HEADER_BYTES: Final = 32
 FRAME_HEADER_BYTES: Final = 24
 FRAME_BYTES: Final = FRAME_HEADER_BYTES + PAGE_SIZE
-FRAMES_PER_BATCH: Final = 256
+FRAMES_PER_IO_BATCH: Final = 256
 """The number of WAL frames that are read or written at once, which is about one mebibyte."""
 
 _MAGIC: Final = 0x377F0682
 _VERSION: Final = 3_007_000
 _UINT32_MASK: Final = 0xFFFFFFFF
-_HEADER = struct.Struct(">IIII8sII")
-FRAME_HEADER: Final = struct.Struct(">II8sII")
+_WAL_HEADER_STRUCT = struct.Struct(">IIII8sII")
+FRAME_HEADER_STRUCT: Final = struct.Struct(">II8sII")
 """A WAL frame header: page number, database size in pages (0 unless the frame commits), salts and checksum."""
 _FRAME_PREFIX_STRUCT = struct.Struct(">II8s")
 _CHECKSUM_STRUCT = struct.Struct(">II")
@@ -85,20 +85,22 @@ class WalHeader(msgspec.Struct, frozen=True):
     """The 32-byte header of a WAL file.
 
     Attributes:
-        order: The byte order of the words that the checksums cover.
-        checkpoint: The checkpoint sequence number.
+        checksum_byte_order: The byte order of the words that the checksums cover.
+        checkpoint_sequence: The checkpoint sequence number.
         salts: The two salts, 8 bytes in all.
     """
 
-    order: ByteOrder
-    checkpoint: int
+    checksum_byte_order: ByteOrder
+    checkpoint_sequence: int
     salts: bytes
 
     def encode(self) -> tuple[bytes, Checksum]:
         """Return the encoded header and its checksum, from which the first frame's checksum continues."""
-        magic = _MAGIC | (self.order == "big")
-        head = _HEADER.pack(magic, _VERSION, PAGE_SIZE, self.checkpoint, self.salts, 0, 0)[:-8]
-        total = checksum(head, (0, 0), self.order)
+        magic = _MAGIC | (self.checksum_byte_order == "big")
+        head = _WAL_HEADER_STRUCT.pack(
+            magic, _VERSION, PAGE_SIZE, self.checkpoint_sequence, self.salts, 0, 0
+        )[:-8]
+        total = checksum(head, (0, 0), self.checksum_byte_order)
         return head + _CHECKSUM_STRUCT.pack(*total), total
 
     @classmethod
@@ -108,7 +110,7 @@ class WalHeader(msgspec.Struct, frozen=True):
             raise Corrupt(
                 "a SQLite WAL file", "header", f"header has {len(encoded)} bytes, expected {HEADER_BYTES}"
             )
-        magic, version, page_size, checkpoint, salts, *total = _HEADER.unpack(encoded)
+        magic, version, page_size, checkpoint, salts, *total = _WAL_HEADER_STRUCT.unpack(encoded)
         if magic & ~1 != _MAGIC or version != _VERSION or page_size != PAGE_SIZE:
             raise Corrupt(
                 "a SQLite WAL file",

@@ -7,9 +7,9 @@ import os
 import socket
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime, describe_cause
+from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.stream.codec import (
-    HEADER,
+    FRAME_HEADER_STRUCT,
     REPLY,
     REQUEST,
     Frame,
@@ -18,13 +18,13 @@ from raylite.actors.stream.codec import (
     append_payload_frame,
     decode_payload,
 )
-from raylite.actors.stream.handshake import DiallerHandshake, Endpoint, Identity, TlsContexts
-from raylite.actors.stream.server import RegionDelay, set_silence_timeout
+from raylite.actors.stream.handshake import ClientHandshake, Endpoint, Identity, TlsContexts
+from raylite.actors.stream.server import RegionDelayFunction, set_dead_peer_timeout
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NoReply, Unreachable
 from raylite.policies.query import Answer, Failure, Query
 
-_READ_BYTES = 1 << 16
+_RECV_BUFFER_BYTES = 1 << 16
 
 
 class BlockingConnection:
@@ -38,7 +38,7 @@ class BlockingConnection:
         identity: Identity,
         endpoint: Endpoint,
         tls: TlsContexts | None,
-        distance: RegionDelay | None,
+        distance: RegionDelayFunction | None,
         seconds: float,
     ) -> None:
         """Connect within `seconds`. Raise `Unauthorized` for a wrong key, and `Unreachable` for other failures."""
@@ -47,27 +47,31 @@ class BlockingConnection:
         self._frame_parser = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
         self._deadline = boottime() + seconds
         try:
-            unix_socket = machine.here.connect_locally(endpoint.host, endpoint.port) if tls is None else None
+            unix_socket = (
+                machine.current_machine.connect_to_unix_socket(endpoint.host, endpoint.port)
+                if tls is None
+                else None
+            )
             self._socket = unix_socket or socket.create_connection((endpoint.host, endpoint.port), seconds)
             self._socket.settimeout(seconds)
         except OSError as error:
-            raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
+            raise Unreachable(str(endpoint), f"could not connect: {describe_exception(error)}") from error
         with contextlib.ExitStack() as undo:
             undo.callback(self.close)
             try:
-                set_silence_timeout(self._socket)
+                set_dead_peer_timeout(self._socket)
                 if unix_socket is None:
                     self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if tls is not None:
                     self._socket = tls.client.wrap_socket(self._socket, server_hostname=endpoint.host)
-                handshake = DiallerHandshake(identity, endpoint)
-                self._socket.sendall(handshake.hello())
+                handshake = ClientHandshake(identity, endpoint)
+                self._socket.sendall(handshake.encode_hello())
                 _, proof = handshake.receive(self._read_frame())
                 self._socket.sendall(proof)
             except (OSError, ProtocolViolation) as error:
-                raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
+                raise Unreachable(str(endpoint), f"could not connect: {describe_exception(error)}") from error
             undo.pop_all()
-        self._frame_parser.limit = limits.FRAME_BYTES
+        self._frame_parser.max_frame_bytes = limits.MAX_FRAME_BYTES
 
     def request(self, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return its response. Raise `NoReply` after `seconds`, or `ParameterError` for bad values."""
@@ -82,16 +86,18 @@ class BlockingConnection:
             undo.callback(self.close)
             request = bytearray()
             size = append_payload_frame(request, REQUEST, self._last_request_number, query)
-            if size + HEADER.size > limits.FRAME_BYTES:
-                raise LimitExceeded("the encoded request", size, limits.FRAME_BYTES - HEADER.size, "bytes")
+            if size + FRAME_HEADER_STRUCT.size > limits.MAX_FRAME_BYTES:
+                raise LimitExceeded(
+                    "the encoded request", size, limits.MAX_FRAME_BYTES - FRAME_HEADER_STRUCT.size, "bytes"
+                )
             if self._simulated_delay_seconds:
-                machine.here.sleep(self._simulated_delay_seconds)
+                machine.current_machine.sleep(self._simulated_delay_seconds)
             try:
                 self._socket.settimeout(seconds)
                 self._socket.sendall(request)
                 frame = self._read_frame()
                 response = decode_payload(frame.payload)
-                if (frame.kind, frame.number) != (REPLY, self._last_request_number) or not isinstance(
+                if (frame.kind, frame.request_number) != (REPLY, self._last_request_number) or not isinstance(
                     response, Answer | Failure
                 ):
                     raise ProtocolViolation(
@@ -99,7 +105,7 @@ class BlockingConnection:
                     )
             except (OSError, ProtocolViolation) as error:
                 raise NoReply(
-                    self._actor_name, f"no reply to the query arrived ({describe_cause(error)})"
+                    self._actor_name, f"no reply to the query arrived ({describe_exception(error)})"
                 ) from error
             undo.pop_all()
         return response
@@ -110,9 +116,9 @@ class BlockingConnection:
 
     def _read_frame(self) -> Frame:
         """Read the next frame before the deadline."""
-        while (frame := self._frame_parser.next()) is None:
+        while (frame := self._frame_parser.next_frame()) is None:
             self._socket.settimeout(max(0.001, self._deadline - boottime()))
-            data = self._socket.recv(_READ_BYTES)
+            data = self._socket.recv(_RECV_BUFFER_BYTES)
             if not data:
                 raise ConnectionError("the peer closed the connection")
             self._frame_parser.feed(data)

@@ -9,24 +9,24 @@ import asyncio
 from collections import deque
 from typing import Final, Protocol
 
-from raylite.actors.stream.codec import ProtocolViolation
-from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.trunk_codec import (
+from raylite.actors.stream.channel_codec import (
     CLOSE,
     CREDIT,
     DATA,
     MAX_DATA_BYTES,
+    encode_close_reason,
     encode_credit,
-    encode_reason,
 )
+from raylite.actors.stream.codec import ProtocolViolation
+from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 
-WINDOW_BYTES: Final = limits.PEER_INFLIGHT_BYTES
+FLOW_CONTROL_WINDOW_BYTES: Final = limits.PEER_INFLIGHT_BYTES
 """A channel's flow control window: the bytes that it may send before the peer has read them.
 
 A smaller window would slow replication between regions.
 """
-_CREDIT_STEP_BYTES: Final = WINDOW_BYTES // 8
+_MIN_CREDIT_GRANT_BYTES: Final = FLOW_CONTROL_WINDOW_BYTES // 8
 """The minimum flow control credit in one CREDIT frame, so that small messages do not each need such a frame."""
 
 
@@ -34,15 +34,15 @@ class Multiplexer(Protocol):
     """The interface through which a channel uses the multiplexed socket that it shares with other channels."""
 
     @property
-    def is_full(self) -> bool:
+    def is_send_buffer_full(self) -> bool:
         """Whether the socket's send buffer is full, so that channels must buffer their data."""
         ...
 
-    def send(self, kind: int, number: int, payload: bytes | bytearray | memoryview = b"") -> None:
+    def send_frame(self, kind: int, number: int, payload: bytes | bytearray | memoryview = b"") -> None:
         """Queue a frame for the next flush."""
         ...
 
-    def schedule(self, channel: TrunkChannel) -> None:
+    def schedule_channel_send(self, channel: MultiplexedChannel) -> None:
         """Queue a channel that has unsent data, so that a later flush sends its next frame."""
         ...
 
@@ -50,12 +50,12 @@ class Multiplexer(Protocol):
         """Add `size`, which may be negative, to the total of bytes buffered by all channels."""
         ...
 
-    def remove(self, channel: TrunkChannel, reason: str) -> None:
+    def remove_channel(self, channel: MultiplexedChannel, reason: str) -> None:
         """Remove a closed channel, and schedule `connection_lost` on the channel's connection."""
         ...
 
 
-class TrunkChannel(asyncio.Transport):
+class MultiplexedChannel(asyncio.Transport):
     """The asyncio transport of one connection that shares a multiplexed socket with other connections.
 
     Attributes:
@@ -64,32 +64,38 @@ class TrunkChannel(asyncio.Transport):
     """
 
     __slots__ = (
-        "_backlog",
-        "_credit",
+        "_backlog_offset",
+        "_credit_owed_to_peer_bytes",
         "_is_closing",
         "_is_ended",
-        "_is_full",
         "_is_reading",
-        "_offset",
-        "_owed_credit",
-        "_trunk",
+        "_is_writing_paused",
+        "_multiplexer",
+        "_send_backlog",
+        "_send_credit_bytes",
         "_unread_bytes",
         "buffered_bytes",
+        "channel_number",
         "connection",
-        "number",
     )  # fmt: skip
 
     connection: Connection
 
-    def __init__(self, trunk: Multiplexer, number: int) -> None:
+    def __init__(self, shared_socket: Multiplexer, number: int) -> None:
         super().__init__()
-        self.number, self.buffered_bytes = number, 0
-        self._trunk = trunk
-        self._backlog: deque[memoryview] | None = None  # an empty deque is larger than the rest of a channel
-        self._offset = 0
-        self._credit, self._owed_credit, self._unread_bytes = WINDOW_BYTES, 0, 0
+        self.channel_number, self.buffered_bytes = number, 0
+        self._multiplexer = shared_socket
+        self._send_backlog: deque[memoryview] | None = (
+            None  # an empty deque is larger than the rest of a channel
+        )
+        self._backlog_offset = 0
+        self._send_credit_bytes, self._credit_owed_to_peer_bytes, self._unread_bytes = (
+            FLOW_CONTROL_WINDOW_BYTES,
+            0,
+            0,
+        )
         self._is_reading = True
-        self._is_full = self._is_closing = self._is_ended = False
+        self._is_writing_paused = self._is_closing = self._is_ended = False
 
     # Called by the connection
 
@@ -97,23 +103,27 @@ class TrunkChannel(asyncio.Transport):
         """Send bytes. The caller must not change them afterwards."""
         if self._is_closing:
             return
-        size, trunk = len(data), self._trunk
-        if self._backlog is None:
-            if size <= MAX_DATA_BYTES and size <= self._credit and not trunk.is_full:
-                self._credit -= size
-                trunk.send(DATA, self.number, data)
+        size, shared_socket = len(data), self._multiplexer
+        if self._send_backlog is None:
+            if (
+                size <= MAX_DATA_BYTES
+                and size <= self._send_credit_bytes
+                and not shared_socket.is_send_buffer_full
+            ):
+                self._send_credit_bytes -= size
+                shared_socket.send_frame(DATA, self.channel_number, data)
                 return
-            self._backlog = deque()
-        self._backlog.append(memoryview(data))
-        trunk.schedule(self)
+            self._send_backlog = deque()
+        self._send_backlog.append(memoryview(data))
+        shared_socket.schedule_channel_send(self)
         self._add_buffered_bytes(size)
-        if not self._is_full and self.get_write_buffer_size() > limits.WRITE_BUFFER_BYTES:
-            self._is_full = True
+        if not self._is_writing_paused and self.get_write_buffer_size() > limits.WRITE_BUFFER_BYTES:
+            self._is_writing_paused = True
             self.connection.pause_writing()
 
     def get_write_buffer_size(self) -> int:
         """Return the number of bytes that have been written but not yet passed to the shared socket."""
-        return self.buffered_bytes - self._unread_bytes - self._offset
+        return self.buffered_bytes - self._unread_bytes - self._backlog_offset
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Do nothing, because every connection has the limit WRITE_BUFFER_BYTES."""
@@ -128,7 +138,7 @@ class TrunkChannel(asyncio.Transport):
             self._is_reading = True
             self._add_buffered_bytes(-self._unread_bytes)
             self._unread_bytes = 0
-            self._return_credit()
+            self._grant_credit_to_peer()
 
     def is_closing(self) -> bool:
         """Return whether the channel is closing or closed, in which case writes are discarded."""
@@ -137,7 +147,7 @@ class TrunkChannel(asyncio.Transport):
     def close(self) -> None:
         """Close the channel once its buffered data has been sent."""
         self._is_closing = True
-        if self._backlog is None:
+        if self._send_backlog is None:
             self.reset("")
 
     def abort(self) -> None:
@@ -148,72 +158,76 @@ class TrunkChannel(asyncio.Transport):
 
     def receive(self, data: memoryview) -> None:
         """Pass received bytes to the connection. Raise `ProtocolViolation` if they exceed the flow control window."""
-        self._owed_credit += len(data)
-        if self._owed_credit > WINDOW_BYTES:
+        self._credit_owed_to_peer_bytes += len(data)
+        if self._credit_owed_to_peer_bytes > FLOW_CONTROL_WINDOW_BYTES:
             raise ProtocolViolation("the peer sent more than the channel's window")
         if self._is_closing:
             return
         if self._is_reading:
-            self._return_credit()
+            self._grant_credit_to_peer()
         else:
             self._unread_bytes += len(data)
             self._add_buffered_bytes(len(data))
         self.connection.data_received(bytes(data))
 
-    def add_credit(self, size: int) -> None:
+    def add_send_credit(self, size: int) -> None:
         """Add flow control credit from the peer, so that `size` more bytes may be sent.
 
         Raises `ProtocolViolation` if the credit then exceeds the window.
         """
-        self._credit += size
-        if self._credit > WINDOW_BYTES:
+        self._send_credit_bytes += size
+        if self._send_credit_bytes > FLOW_CONTROL_WINDOW_BYTES:
             raise ProtocolViolation("the peer returned more credit than the channel has used")
-        if self._backlog is not None:
-            self._trunk.schedule(self)
+        if self._send_backlog is not None:
+            self._multiplexer.schedule_channel_send(self)
 
     def send_data_frame(self) -> int:
         """Send one DATA frame of buffered data and return its size. The channel reschedules itself if data is left."""
-        if self._backlog is None or not self._credit:
+        if self._send_backlog is None or not self._send_credit_bytes:
             return 0
-        first = self._backlog[0]
-        data = first[self._offset : self._offset + min(MAX_DATA_BYTES, self._credit)]
-        self._credit -= len(data)
-        self._offset += len(data)
-        self._trunk.send(DATA, self.number, data)
-        if self._offset == len(first):
-            self._backlog.popleft()
-            self._offset = 0
+        first = self._send_backlog[0]
+        data = first[
+            self._backlog_offset : self._backlog_offset + min(MAX_DATA_BYTES, self._send_credit_bytes)
+        ]
+        self._send_credit_bytes -= len(data)
+        self._backlog_offset += len(data)
+        self._multiplexer.send_frame(DATA, self.channel_number, data)
+        if self._backlog_offset == len(first):
+            self._send_backlog.popleft()
+            self._backlog_offset = 0
             self._add_buffered_bytes(-len(first))
-        if self._backlog:
-            self._trunk.schedule(self)
+        if self._send_backlog:
+            self._multiplexer.schedule_channel_send(self)
         else:
-            self._backlog = None
+            self._send_backlog = None
         if self._is_closing:
             self.close()
-        elif self._is_full and self.get_write_buffer_size() <= limits.WRITE_BUFFER_BYTES // 4:
-            self._is_full = False
+        elif self._is_writing_paused and self.get_write_buffer_size() <= limits.WRITE_BUFFER_BYTES // 4:
+            self._is_writing_paused = False
             self.connection.resume_writing()
         return len(data)
 
     def reset(self, reason: str) -> None:
         """Close the channel at once and send CLOSE to the peer. `reason` is empty for an orderly close."""
         if not self._is_ended:
-            self._trunk.send(CLOSE, self.number, encode_reason(reason))
-            self.end(reason)
+            self._multiplexer.send_frame(CLOSE, self.channel_number, encode_close_reason(reason))
+            self.end_locally(reason)
 
-    def end(self, reason: str) -> None:
+    def end_locally(self, reason: str) -> None:
         """Close the channel without telling the peer. `connection_lost` follows in the next event loop iteration."""
         if not self._is_ended:
             self._is_ended = self._is_closing = True
             self._add_buffered_bytes(-self.buffered_bytes)
-            self._backlog, self._offset, self._unread_bytes = None, 0, 0
-            self._trunk.remove(self, reason)
+            self._send_backlog, self._backlog_offset, self._unread_bytes = None, 0, 0
+            self._multiplexer.remove_channel(self, reason)
 
     def _add_buffered_bytes(self, size: int) -> None:
         self.buffered_bytes += size
-        self._trunk.add_buffered_bytes(size)
+        self._multiplexer.add_buffered_bytes(size)
 
-    def _return_credit(self) -> None:
-        if self._owed_credit >= _CREDIT_STEP_BYTES:
-            self._trunk.send(CREDIT, self.number, encode_credit(self._owed_credit))
-            self._owed_credit = 0
+    def _grant_credit_to_peer(self) -> None:
+        if self._credit_owed_to_peer_bytes >= _MIN_CREDIT_GRANT_BYTES:
+            self._multiplexer.send_frame(
+                CREDIT, self.channel_number, encode_credit(self._credit_owed_to_peer_bytes)
+            )
+            self._credit_owed_to_peer_bytes = 0

@@ -18,7 +18,7 @@ from raylite.actors.core.messages import ReplicationMessage
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.calls import Call, CallFailure
 from raylite.policies.features.transfer import OpenExport, RunImport, TransferReply, TransferRequest
-from raylite.policies.query import KEY_BYTES, Answer, Failure, Mode, Query, check_values
+from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Failure, Mode, Query, check_value_types
 
 Payload = ReplicationMessage | Query | Call | Answer | Failure | CallFailure | TransferRequest | TransferReply
 
@@ -32,14 +32,14 @@ GOAWAY: Final = 6
 """The last frame of a stopping actor. Requests numbered above the frame's number have not run and never will."""
 HELLO: Final = 16
 WELCOME: Final = 17
-PROOF: Final = 18
-REFUSAL: Final = 19
+AUTH_PROOF: Final = 18
+HANDSHAKE_REFUSAL: Final = 19
 
-HEADER: Final = struct.Struct(">IBQ")
+FRAME_HEADER_STRUCT: Final = struct.Struct(">IBQ")
 _LENGTH_STRUCT: Final = struct.Struct(">I")
 _LENGTH_BYTES: Final = 4
-_BLANK_HEADER: Final = bytes(HEADER.size)
-_MIN_FRAME_LENGTH: Final = HEADER.size - _LENGTH_BYTES
+_BLANK_HEADER: Final = bytes(FRAME_HEADER_STRUCT.size)
+_MIN_FRAME_LENGTH: Final = FRAME_HEADER_STRUCT.size - _LENGTH_BYTES
 
 
 class ProtocolViolation(Exception):
@@ -50,7 +50,7 @@ class Frame(NamedTuple):
     """One complete frame. `payload` is a view that is valid until the next `FrameParser.feed`."""
 
     kind: int
-    number: int
+    request_number: int
     payload: memoryview
 
 
@@ -61,10 +61,10 @@ class FrameParser:
     `ProtocolViolation` as soon as its four bytes have arrived, so no memory is allocated for such a frame.
     """
 
-    __slots__ = ("_data", "_offset", "limit")
+    __slots__ = ("_data", "_offset", "max_frame_bytes")
 
     def __init__(self, limit: int) -> None:
-        self.limit = limit
+        self.max_frame_bytes = limit
         self._data: bytes | bytearray = b""
         self._offset = 0
 
@@ -77,7 +77,7 @@ class FrameParser:
             self._data, self._offset = bytearray(memoryview(self._data)[self._offset :]), 0
         self._data += data
 
-    def next(self) -> Frame | None:
+    def next_frame(self) -> Frame | None:
         """Return the next complete frame, or None if more bytes are needed. Raises `ProtocolViolation`."""
         data, at = self._data, self._offset
         available = len(data) - at
@@ -86,22 +86,22 @@ class FrameParser:
                 self._data, self._offset = b"", 0
             return None
         (length,) = _LENGTH_STRUCT.unpack_from(data, at)
-        if not _MIN_FRAME_LENGTH <= length <= self.limit:
+        if not _MIN_FRAME_LENGTH <= length <= self.max_frame_bytes:
             raise ProtocolViolation(
-                f"invalid frame length: {length} bytes (allowed: {_MIN_FRAME_LENGTH} to {self.limit})"
+                f"invalid frame length: {length} bytes (allowed: {_MIN_FRAME_LENGTH} to {self.max_frame_bytes})"
             )
         if available < _LENGTH_BYTES + length:
             return None
-        _, kind, number = HEADER.unpack_from(data, at)
+        _, kind, number = FRAME_HEADER_STRUCT.unpack_from(data, at)
         self._offset = end = at + _LENGTH_BYTES + length
-        return Frame(kind, number, memoryview(data)[at + HEADER.size : end])
+        return Frame(kind, number, memoryview(data)[at + FRAME_HEADER_STRUCT.size : end])
 
 
 def append_frame(
     buffer: bytearray, kind: int, number: int, payload: bytes | bytearray | memoryview = b""
 ) -> None:
     """Append a frame with an already encoded payload to `buffer`."""
-    buffer += HEADER.pack(_MIN_FRAME_LENGTH + len(payload), kind, number)
+    buffer += FRAME_HEADER_STRUCT.pack(_MIN_FRAME_LENGTH + len(payload), kind, number)
     buffer += payload
 
 
@@ -116,18 +116,18 @@ def append_payload_frame(buffer: bytearray, kind: int, number: int, payload: Pay
     buffer += _BLANK_HEADER
     try:
         if isinstance(payload, Query):
-            check_values([one.params for one in payload.statements])
+            check_value_types([one.params for one in payload.statements])
             if payload.mode is Mode.MANY:
-                check_values(chain.from_iterable([one.rows for one in payload.statements]))
-        _ENCODER.encode_into(payload, buffer, start + HEADER.size)
+                check_value_types(chain.from_iterable([one.rows for one in payload.statements]))
+        _ENCODER.encode_into(payload, buffer, start + FRAME_HEADER_STRUCT.size)
     except (ValueError, TypeError, OverflowError) as error:
         del buffer[start:]
         if isinstance(payload, Query):
             cause = "an integer does not fit in 64 bits" if "serialize ints" in str(error) else error
             raise ParameterError(f"the query cannot be sent: {cause}") from error
         raise
-    size = len(buffer) - start - HEADER.size
-    HEADER.pack_into(buffer, start, _MIN_FRAME_LENGTH + size, kind, number)
+    size = len(buffer) - start - FRAME_HEADER_STRUCT.size
+    FRAME_HEADER_STRUCT.pack_into(buffer, start, _MIN_FRAME_LENGTH + size, kind, number)
     return size
 
 
@@ -135,7 +135,7 @@ def encode_payload(payload: Payload) -> bytes:
     """Encode a payload without a frame header. Raises the same errors as `append_payload_frame`."""
     buffer = bytearray()
     append_payload_frame(buffer, REQUEST, 0, payload)
-    return bytes(memoryview(buffer)[HEADER.size :])
+    return bytes(memoryview(buffer)[FRAME_HEADER_STRUCT.size :])
 
 
 def decode_payload(encoded: bytes | memoryview) -> Payload:
@@ -144,13 +144,15 @@ def decode_payload(encoded: bytes | memoryview) -> Payload:
         payload = _DECODER.decode(encoded)
         if isinstance(payload, Answer):
             for one in payload.results:
-                check_values(one.rows)
+                check_value_types(one.rows)
         elif isinstance(payload, Query):
-            check_values([one.params for one in payload.statements])
+            check_value_types([one.params for one in payload.statements])
             if payload.mode is Mode.MANY:
-                check_values(chain.from_iterable([one.rows for one in payload.statements]))
-            if len(payload.key) not in (0, KEY_BYTES):
-                raise ValueError(f"idempotency key has {len(payload.key)} bytes, expected {KEY_BYTES}")
+                check_value_types(chain.from_iterable([one.rows for one in payload.statements]))
+            if len(payload.key) not in (0, IDEMPOTENCY_KEY_BYTES):
+                raise ValueError(
+                    f"idempotency key has {len(payload.key)} bytes, expected {IDEMPOTENCY_KEY_BYTES}"
+                )
         if isinstance(payload, Query | OpenExport | RunImport) and math.isnan(payload.seconds):
             raise ValueError("timeout is NaN")
     except (ValueError, TypeError, RecursionError) as error:

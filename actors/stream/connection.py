@@ -1,10 +1,10 @@
 """An authenticated connection, with numbered and pipelined requests in both directions and replies in any order.
 
 The handler receives requests in the order in which they were sent, and each request gets exactly one reply.
-Sending never blocks: `post` takes a callback, which is called exactly once, later. All requests and replies
-that are queued in one turn of the event loop are sent in one write.
+Sending never blocks: `send_with_callback` takes a callback, which is called exactly once, later. All requests and
+replies that are queued in one turn of the event loop are sent in one write.
 
-A side has at most CONNECTION_REQUESTS requests in flight, and a peer stops reading above that number. A side
+A side has at most MAX_REQUESTS_PER_CONNECTION requests in flight, and a peer stops reading above that number. A side
 that respects the limit is therefore always read, and two full connections cannot deadlock. Replies are held
 back while the peer does not read. Only the event loop's thread may use the classes in this module.
 
@@ -23,11 +23,11 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.platform.machine import boottime, describe_cause
+from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.stream.codec import (
     EMPTY_REPLY,
+    FRAME_HEADER_STRUCT,
     GOAWAY,
-    HEADER,
     PING,
     PONG,
     REPLY,
@@ -42,19 +42,19 @@ from raylite.actors.stream.codec import (
 from raylite.actors.stream.handshake import ACTOR_STOPPED_REASON, Peer
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, NoReply, OutcomeUnknown, Overloaded, Unreachable
-from raylite.policies.query import Failure, from_failure, to_failure
+from raylite.policies.query import Failure, error_from_failure, error_to_failure
 
 _T = TypeVar("_T")
 HandlerResult = Awaitable[Payload | None] | Payload | None
-Handler = Callable[["Connection", Payload], HandlerResult]
+RequestHandler = Callable[["Connection", Payload], HandlerResult]
 """Handles one request without blocking, and returns the reply, an awaitable of it, or None for an empty reply.
 
 A raylite error that it raises becomes the reply. Any other exception ends the connection and goes to
 `on_crash`.
 """
-OnReply = Callable[[Payload | Error | None], None]
+ReplyCallback = Callable[[Payload | Error | None], None]
 """A callback that receives a request's reply, its error, or None for an empty reply."""
-OnCrash = Callable[[BaseException], None]
+CrashCallback = Callable[[BaseException], None]
 Buffer = bytes | bytearray | memoryview
 _TIMER_RESOLUTION_SECONDS = 0.001
 """The resolution of uvloop's timers. A delayed write may be sent this much early, together with earlier ones."""
@@ -74,27 +74,27 @@ class WriteBatcher:
     sockets are flushed last, because the connections on their channels write into them.
 
     Attributes:
-        defers_trunk_flushes: Set while a multiplexed socket handles a batch of frames. `flush` then leaves
+        defers_multiplexed_socket_flushes: Set while a multiplexed socket handles a batch of frames. `flush` then leaves
             all such sockets for later.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.defers_trunk_flushes = False
-        self._trunks_to_flush: deque[Flushable] = deque()
+        self.defers_multiplexed_socket_flushes = False
+        self._multiplexed_sockets_to_flush: deque[Flushable] = deque()
         self._loop = loop
         self._buffers_to_flush: list[SendBuffer] = []
 
-    def add(self, outgoing: SendBuffer) -> None:
+    def add_send_buffer(self, outgoing: SendBuffer) -> None:
         """Schedule a flush of a connection's send buffer."""
         if not self._buffers_to_flush:
             self._loop.call_soon(self.flush)
         self._buffers_to_flush.append(outgoing)
 
-    def add_trunk(self, trunk: Flushable) -> None:
+    def add_multiplexed_socket(self, shared_socket: Flushable) -> None:
         """Schedule a flush of a multiplexed socket, which follows the flushes of all send buffers."""
-        if not self._trunks_to_flush:
+        if not self._multiplexed_sockets_to_flush:
             self._loop.call_soon(self.flush)
-        self._trunks_to_flush.append(trunk)
+        self._multiplexed_sockets_to_flush.append(shared_socket)
 
     def flush(self) -> None:
         """Write all queued frames. If one connection raises, the others are flushed in the next turn of the loop."""
@@ -105,13 +105,13 @@ class WriteBatcher:
                     queued.popleft().flush()
             finally:
                 for outgoing in queued:
-                    self.add(outgoing)
-        if self._trunks_to_flush and not self.defers_trunk_flushes:
+                    self.add_send_buffer(outgoing)
+        if self._multiplexed_sockets_to_flush and not self.defers_multiplexed_socket_flushes:
             try:
-                while self._trunks_to_flush:
-                    self._trunks_to_flush.popleft().flush()
+                while self._multiplexed_sockets_to_flush:
+                    self._multiplexed_sockets_to_flush.popleft().flush()
             finally:
-                if self._trunks_to_flush:
+                if self._multiplexed_sockets_to_flush:
                     self._loop.call_soon(self.flush)
 
 
@@ -120,7 +120,7 @@ class SendBuffer:
 
     Attributes:
         delayed_bytes: The bytes that are waiting out the simulated delay.
-        paused: Whether the transport holds more than WRITE_BUFFER_BYTES that the peer has not read.
+        is_writing_paused: Whether the transport holds more than WRITE_BUFFER_BYTES that the peer has not read.
         last_sent_request_number: The highest number of this side's requests that was handed to the transport.
     """
 
@@ -128,12 +128,17 @@ class SendBuffer:
         self,
         loop: asyncio.AbstractEventLoop,
         transport: asyncio.Transport,
-        cork: WriteBatcher,
+        write_batcher: WriteBatcher,
         delay: float = 0.0,
     ) -> None:
-        self.paused = False
+        self.is_writing_paused = False
         self.last_sent_request_number = 0
-        self._loop, self._transport, self._cork, self._simulated_delay_seconds = loop, transport, cork, delay
+        self._loop, self._transport, self._write_batcher, self._simulated_delay_seconds = (
+            loop,
+            transport,
+            write_batcher,
+            delay,
+        )
         self._buffer = bytearray()
         self._last_queued_request_number = 0
         self._delayed_writes: deque[tuple[float, int, bytearray]] = deque()
@@ -146,7 +151,7 @@ class SendBuffer:
         """The number of bytes that the operating system has not accepted yet."""
         return len(self._buffer) + self.delayed_bytes + self._transport.get_write_buffer_size()
 
-    def queue(
+    def queue_frame(
         self, kind: int, number: int, payload: Payload | None = None, *, is_request: bool = False
     ) -> None:
         """Queue a frame for the next flush of the `WriteBatcher`.
@@ -156,15 +161,17 @@ class SendBuffer:
         Raises as `append_payload_frame`, and `LimitExceeded` above FRAME_BYTES. After an error nothing is queued.
         """
         if not self._buffer:
-            self._cork.add(self)
+            self._write_batcher.add_send_buffer(self)
         if payload is None:
             append_frame(self._buffer, kind, number)
         else:
             start = len(self._buffer)
             size = append_payload_frame(self._buffer, kind, number, payload)
-            if size + HEADER.size > limits.FRAME_BYTES:
+            if size + FRAME_HEADER_STRUCT.size > limits.MAX_FRAME_BYTES:
                 del self._buffer[start:]
-                raise LimitExceeded("the encoded request", size, limits.FRAME_BYTES - HEADER.size, "bytes")
+                raise LimitExceeded(
+                    "the encoded request", size, limits.MAX_FRAME_BYTES - FRAME_HEADER_STRUCT.size, "bytes"
+                )
         if is_request:
             self._last_queued_request_number = number
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
@@ -186,7 +193,7 @@ class SendBuffer:
                 (self._loop.time() + self._simulated_delay_seconds, self._last_queued_request_number, data)
             )
             self.delayed_bytes += len(data)
-            self._start_timer()
+            self._start_delay_timer()
         else:
             self.last_sent_request_number = self._last_queued_request_number
             try:
@@ -201,7 +208,7 @@ class SendBuffer:
         self._simulated_delay_seconds, self.delayed_bytes = 0.0, 0
         self.flush()
 
-    def stop(self) -> None:
+    def discard_frames(self) -> None:
         """Discard all queued and delayed frames."""
         self._buffer.clear()
         self._delayed_writes.clear()
@@ -209,7 +216,7 @@ class SendBuffer:
         if self._delay_timer is not None:
             self._delay_timer.cancel()
 
-    def _start_timer(self) -> None:
+    def _start_delay_timer(self) -> None:
         if self._delay_timer is None:
             self._delay_timer = self._loop.call_at(self._delayed_writes[0][0], self._send_due_writes)
 
@@ -221,27 +228,27 @@ class SendBuffer:
             self.delayed_bytes -= len(data)
             self._transport.write(data)
         if self._delayed_writes:
-            self._start_timer()
+            self._start_delay_timer()
 
 
 class DeferredReply(asyncio.Future[_T]):
     """A future that a handler returns in place of a reply. The connection sends the reply as soon as it is resolved.
 
-    Other callers can await it like any future. The connection sets `send`, which avoids a turn of the event
+    Other callers can await it like any future. The connection sets `send_callback`, which avoids a turn of the event
     loop.
     """
 
-    send: Callable[[_T], None] | None = None
+    send_callback: Callable[[_T], None] | None = None
 
     def resolve(self, reply: _T) -> None:
         """Set the reply and send it, unless the future is already done."""
         if not self.done():
             self.set_result(reply)
-            if self.send is not None:
-                self.send(reply)
+            if self.send_callback is not None:
+                self.send_callback(reply)
 
 
-_ReplyReceiver = OnReply | asyncio.Future[Payload | None]
+_ReplyCallbackOrFuture = ReplyCallback | asyncio.Future[Payload | None]
 
 
 class Connection(asyncio.Protocol):
@@ -256,13 +263,14 @@ class Connection(asyncio.Protocol):
 
     Attributes:
         unanswered_request_count: The number of the peer's requests whose replies have not been sent yet.
-        waits_for_peer_close: Whether `shut_down` waits for the peer to close first. A socket that closes while requests
-            still arrive is reset, and the peer may then lose the last replies and the GOAWAY.
+        waits_for_peer_close: Whether `begin_shutdown` waits for the peer to close first. A socket that closes while
+            requests still arrive is reset, and the peer may then lose the last replies and the GOAWAY.
     """
 
     def __init__(
-        self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, handler: Handler, on_crash: OnCrash,
-        *, cork: WriteBatcher, delay: float = 0.0,
+        self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, handler: RequestHandler,
+        on_crash: CrashCallback,
+        *, write_batcher: WriteBatcher, delay: float = 0.0,
     ) -> None:  # fmt: skip
         self.peer, self.unanswered_request_count, self.waits_for_peer_close = peer, 0, False
         loop = self._loop = asyncio.get_running_loop()
@@ -272,12 +280,15 @@ class Connection(asyncio.Protocol):
             handler,
             on_crash,
         )
-        self._cork, self._send_buffer = cork, SendBuffer(loop, transport, cork, delay)
+        self._write_batcher, self._send_buffer = (
+            write_batcher,
+            SendBuffer(loop, transport, write_batcher, delay),
+        )
         self._last_request_number = self._last_handled_request_number = 0
-        self._reply_receivers: dict[int, _ReplyReceiver] = {}
+        self._reply_receivers_by_request: dict[int, _ReplyCallbackOrFuture] = {}
         self._pong_futures: dict[int, asyncio.Future[None]] = {}
-        self._held_replies: deque[tuple[int, Payload | None, int]] = deque()
-        self._tasks: dict[asyncio.Future[Payload | None], None] = {}
+        self._replies_awaiting_buffer_space: deque[tuple[int, Payload | None, int]] = deque()
+        self._handler_tasks: dict[asyncio.Future[Payload | None], None] = {}
         self._is_reading, self._is_fenced = True, False
         self._close_reason: str | None = None
         self._closed_future: asyncio.Future[str] = loop.create_future()
@@ -285,42 +296,48 @@ class Connection(asyncio.Protocol):
         self._close_timeout_timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
-        return f"<connection to {self.peer.actor}{'' if self.is_open else f', {self._close_reason}'}>"
+        return f"<connection to {self.peer.actor_name}{'' if self.is_open else f', {self._close_reason}'}>"
 
     # Sending requests
 
-    def post(self, message: Payload, on_reply: _ReplyReceiver) -> None:
+    def send_with_callback(self, message: Payload, on_reply: _ReplyCallbackOrFuture) -> None:
         """Send a request. `on_reply` gets the reply, an error or None exactly once, and never during this call."""
         refusal = self._error_preventing_send()
         if refusal is None:
             try:
-                self._send_buffer.queue(REQUEST, self._last_request_number + 1, message, is_request=True)
+                self._send_buffer.queue_frame(
+                    REQUEST, self._last_request_number + 1, message, is_request=True
+                )
             except Error as error:
                 refusal = error
             else:
                 self._last_request_number += 1
-                self._reply_receivers[self._last_request_number] = on_reply
+                self._reply_receivers_by_request[self._last_request_number] = on_reply
                 return
         self._loop.call_soon(self._deliver_error, on_reply, refusal)
 
     def start_request(self, message: Payload) -> asyncio.Future[Payload | None]:
         """Send a request, and return a future of its reply with no timeout. Cancelling it does not stop the request."""
         waiting: asyncio.Future[Payload | None] = self._loop.create_future()
-        self.post(message, waiting)
+        self.send_with_callback(message, waiting)
         return waiting
 
-    async def call(self, message: Payload, seconds: float = limits.CALL_SECONDS) -> Payload | None:
+    async def call(
+        self, message: Payload, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
+    ) -> Payload | None:
         """Send a request and return its reply, or None if that is empty. Raise its error, or `NoReply` on timeout."""
         reply = await self.request(message, seconds)
         if isinstance(reply, Failure):
-            raise from_failure(reply)
+            raise error_from_failure(reply)
         return reply
 
-    async def request(self, message: Payload, seconds: float = limits.CALL_SECONDS) -> Payload | None:
+    async def request(
+        self, message: Payload, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
+    ) -> Payload | None:
         """Send a request and return its reply. Unlike `call`, return a `Failure` and its bookmark without raising."""
         return await self._wait_with_timeout(self.start_request(message), seconds)
 
-    async def ping(self, seconds: float = limits.CALL_SECONDS) -> float:
+    async def ping(self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS) -> float:
         """Return the round-trip time to the peer's event loop, in seconds. Raise `NoReply` after `seconds`."""
         if (refusal := self._error_preventing_send()) is not None:
             raise refusal
@@ -328,15 +345,15 @@ class Connection(asyncio.Protocol):
         self._last_request_number += 1
         self._pong_futures[self._last_request_number] = waiting
         begin = boottime()  # uvloop's own clock counts in milliseconds
-        self._send_buffer.queue(PING, self._last_request_number, is_request=True)
+        self._send_buffer.queue_frame(PING, self._last_request_number, is_request=True)
         self._send_buffer.flush()
         await self._wait_with_timeout(waiting, seconds)
         return boottime() - begin
 
     @property
-    def waiting(self) -> int:
+    def pending_request_count(self) -> int:
         """The number of this side's requests that have no reply yet, including those whose caller gave up."""
-        return len(self._reply_receivers) + len(self._pong_futures)
+        return len(self._reply_receivers_by_request) + len(self._pong_futures)
 
     # Closing
 
@@ -346,7 +363,7 @@ class Connection(asyncio.Protocol):
         return self._close_reason is None
 
     @property
-    def closed(self) -> asyncio.Future[str]:
+    def close_reason_future(self) -> asyncio.Future[str]:
         """A future of the reason for which the connection ended. Cancelling it does not affect other waiters."""
         return asyncio.shield(self._closed_future)
 
@@ -354,14 +371,14 @@ class Connection(asyncio.Protocol):
         """Call `callback` with the reason soon after the connection has ended."""
         self._closed_future.add_done_callback(lambda closed: callback(closed.result()))
 
-    def on_finished(self, callback: Callable[[], object]) -> None:
+    def on_closed_and_handlers_done(self, callback: Callable[[], object]) -> None:
         """Call `callback` soon after the connection has ended and the coroutines of its handlers have returned."""
 
         def check(_: object) -> None:
-            if all(task.done() for task in self._tasks):
+            if all(task.done() for task in self._handler_tasks):
                 callback()
             else:
-                asyncio.gather(*self._tasks, return_exceptions=True).add_done_callback(check)
+                asyncio.gather(*self._handler_tasks, return_exceptions=True).add_done_callback(check)
 
         self._closed_future.add_done_callback(check)
 
@@ -375,11 +392,11 @@ class Connection(asyncio.Protocol):
             raise Unreachable(actor, reason)
 
         if not self._is_fenced:
-            while self._held_replies:
-                self._send_reply(*self._held_replies.popleft())
+            while self._replies_awaiting_buffer_space:
+                self._send_reply(*self._replies_awaiting_buffer_space.popleft())
         self._handler, self._is_fenced = reject, True
 
-    def abort_as_refused(self, reason: str) -> None:
+    def abort_as_undelivered(self, reason: str) -> None:
         """End a connection whose peer has received nothing. Pending requests fail with `Unreachable`."""
         self._send_buffer.last_sent_request_number = 0
         self.abort(reason)
@@ -388,37 +405,41 @@ class Connection(asyncio.Protocol):
         """Close the connection and fail pending requests. Queued bytes may still be sent, and handlers keep running."""
         if self._close_reason is None:
             self._send_buffer.flush()
-            self._end(reason)
+            self._mark_closed_and_fail_requests(reason)
             self._transport.close()
-            self._close_timeout_timer = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
+            self._close_timeout_timer = self._loop.call_later(
+                limits.CONNECTION_CLOSE_TIMEOUT_SECONDS, self._transport.abort
+            )
 
     def abort(self, reason: str) -> None:
         """Close the connection at once, and discard its queued bytes."""
         if self._close_reason is None:
-            self._end(reason)
+            self._mark_closed_and_fail_requests(reason)
         self._transport.abort()
 
     async def stop(self) -> None:
         """Close the connection, cancel its running request handlers, and wait for the transport and the handlers."""
-        self.shut_down()
+        self.begin_shutdown()
         await self.wait_stopped()
 
-    def shut_down(self) -> None:
+    def begin_shutdown(self) -> None:
         """Send GOAWAY, close the connection, and cancel the coroutines of its handlers except the calling one."""
         if self._close_reason is None:
-            self._send_buffer.queue(GOAWAY, self._last_handled_request_number)
+            self._send_buffer.queue_frame(GOAWAY, self._last_handled_request_number)
             self._send_buffer.flush_without_delay()
-            self._end("the connection was closed for a shutdown")
+            self._mark_closed_and_fail_requests("the connection was closed for a shutdown")
             if not self.waits_for_peer_close:
                 self._transport.close()
             elif not self._is_reading:
                 self._transport.resume_reading()
-            self._close_timeout_timer = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
+            self._close_timeout_timer = self._loop.call_later(
+                limits.CONNECTION_CLOSE_TIMEOUT_SECONDS, self._transport.abort
+            )
         for task in self._other_handler_tasks():
             task.cancel()
 
     async def wait_stopped(self) -> None:
-        """Wait until the transport has closed and the handlers that `shut_down` cancelled have ended."""
+        """Wait until the transport has closed and the handlers that `begin_shutdown` cancelled have ended."""
         await asyncio.gather(*self._other_handler_tasks(), return_exceptions=True)
         await self._transport_closed_event.wait()
 
@@ -428,48 +449,52 @@ class Connection(asyncio.Protocol):
         """Add received bytes to the frame parser, and handle every complete frame."""
         if self._close_reason is None:
             self._frame_parser.feed(data)
-            self.read()
+            self.handle_received_frames()
 
     def pause_writing(self) -> None:
         """Stop sending replies and queue them instead, because the transport's buffer is full."""
-        self._send_buffer.paused = True
+        self._send_buffer.is_writing_paused = True
 
     def resume_writing(self) -> None:
         """Send the replies that were held back, because the transport's buffer has drained."""
-        self._send_buffer.paused = False
-        while self._held_replies and not self._send_buffer.paused:
-            self._reply(*self._held_replies.popleft())
+        self._send_buffer.is_writing_paused = False
+        while self._replies_awaiting_buffer_space and not self._send_buffer.is_writing_paused:
+            self._send_or_hold_reply(*self._replies_awaiting_buffer_space.popleft())
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail pending requests, because the transport has closed."""
         if self._close_reason is None:
-            self._end(f"connection lost: {describe_cause(exc)}" if exc else "the peer closed the connection")
+            self._mark_closed_and_fail_requests(
+                f"connection lost: {describe_exception(exc)}" if exc else "the peer closed the connection"
+            )
         if self._close_timeout_timer is not None:
             self._close_timeout_timer.cancel()
         self._transport_closed_event.set()
 
     # Internals
 
-    def read(self) -> None:
+    def handle_received_frames(self) -> None:
         """Handle the received frames and flush the replies. Reading pauses if too many requests are unanswered."""
         try:
             while (
                 self._is_reading
                 and self._close_reason is None
-                and (frame := self._frame_parser.next()) is not None
+                and (frame := self._frame_parser.next_frame()) is not None
             ):
                 kind, number, payload = frame
                 if kind == REPLY:
-                    self._deliver(self._reply_receivers.pop(number, None), decode_payload(payload))
+                    self._deliver_reply(
+                        self._reply_receivers_by_request.pop(number, None), decode_payload(payload)
+                    )
                 elif kind == REQUEST:
                     self._handle_request(number, decode_payload(payload))
                 elif kind == EMPTY_REPLY:
-                    self._deliver(self._reply_receivers.pop(number, None), None)
+                    self._deliver_reply(self._reply_receivers_by_request.pop(number, None), None)
                 elif kind == PONG:
-                    self._deliver(self._pong_futures.pop(number, None), None)
+                    self._deliver_reply(self._pong_futures.pop(number, None), None)
                 elif kind == PING:
                     self.unanswered_request_count += 1
-                    self._reply(number, None, PONG)
+                    self._send_or_hold_reply(number, None, PONG)
                 elif kind == GOAWAY:
                     self._send_buffer.last_sent_request_number = min(
                         self._send_buffer.last_sent_request_number, number
@@ -478,18 +503,18 @@ class Connection(asyncio.Protocol):
                     break
                 else:
                     raise ProtocolViolation(f"unexpected frame kind {kind}")
-                if self.unanswered_request_count > limits.CONNECTION_REQUESTS:
+                if self.unanswered_request_count > limits.MAX_REQUESTS_PER_CONNECTION:
                     self._is_reading = False
                     self._transport.pause_reading()
         except ProtocolViolation as violation:
             self.abort(f"protocol violation: {violation}")
         except Exception as error:  # noqa: BLE001 - a handler's bug goes to on_crash, not into the event loop
-            self._crash(error)
+            self._abort_and_report_crash(error)
         else:
-            self._cork.flush()
+            self._write_batcher.flush()
 
     def _other_handler_tasks(self) -> list[asyncio.Future[Payload | None]]:
-        return [task for task in self._tasks if task is not asyncio.current_task()]
+        return [task for task in self._handler_tasks if task is not asyncio.current_task()]
 
     def _error_preventing_send(self) -> Error | None:
         """Return the error that prevents sending a request now, or None if a request can be sent.
@@ -497,30 +522,34 @@ class Connection(asyncio.Protocol):
         The limit on unsent bytes applies only while the transport is paused or writes are delayed.
         """
         if self._close_reason is not None:
-            return Unreachable(self.peer.actor, self._close_reason)
-        if len(self._reply_receivers) + len(self._pong_futures) >= limits.CONNECTION_REQUESTS:
+            return Unreachable(self.peer.actor_name, self._close_reason)
+        if (
+            len(self._reply_receivers_by_request) + len(self._pong_futures)
+            >= limits.MAX_REQUESTS_PER_CONNECTION
+        ):
             return Overloaded(
-                f"the connection to {self.peer.actor} has reached its limit of "
-                f"{limits.CONNECTION_REQUESTS:,} requests in flight",
-                limits.CONNECTION_REQUESTS,
+                f"the connection to {self.peer.actor_name} has reached its limit of "
+                f"{limits.MAX_REQUESTS_PER_CONNECTION:,} requests in flight",
+                limits.MAX_REQUESTS_PER_CONNECTION,
             )
-        has_backlog = self._send_buffer.paused or self._send_buffer.delayed_bytes
-        if has_backlog and self._send_buffer.unsent_bytes > limits.OUTGOING_BYTES:
+        has_backlog = self._send_buffer.is_writing_paused or self._send_buffer.delayed_bytes
+        if has_backlog and self._send_buffer.unsent_bytes > limits.MAX_UNSENT_BYTES_PER_CONNECTION:
             return Overloaded(
-                f"the send buffer of the connection to {self.peer.actor} is full ({limits.OUTGOING_BYTES:,} "
+                f"the send buffer of the connection to {self.peer.actor_name} is full "
+                f"({limits.MAX_UNSENT_BYTES_PER_CONNECTION:,} "
                 "bytes)",
-                limits.OUTGOING_BYTES,
+                limits.MAX_UNSENT_BYTES_PER_CONNECTION,
             )
         return None
 
-    def _deliver(
-        self, waiting: _ReplyReceiver | asyncio.Future[None] | None, result: Payload | Error | None
+    def _deliver_reply(
+        self, waiting: _ReplyCallbackOrFuture | asyncio.Future[None] | None, result: Payload | Error | None
     ) -> None:
         """Pass a reply or an error to the request's callback or future. A callback's exception propagates."""
         if waiting is None:
             raise ProtocolViolation("received a response that matches no pending request")
         if not isinstance(waiting, asyncio.Future):
-            waiting(from_failure(result) if isinstance(result, Failure) else result)
+            waiting(error_from_failure(result) if isinstance(result, Failure) else result)
         elif waiting.done():
             return
         elif isinstance(result, Error):
@@ -528,14 +557,14 @@ class Connection(asyncio.Protocol):
         else:
             waiting.set_result(result)  # type: ignore[arg-type]  # a pong has none
 
-    def _deliver_error(self, waiting: _ReplyReceiver | asyncio.Future[None], error: Error) -> None:
+    def _deliver_error(self, waiting: _ReplyCallbackOrFuture | asyncio.Future[None], error: Error) -> None:
         try:
-            self._deliver(waiting, error)
+            self._deliver_reply(waiting, error)
         except Exception as raised:  # noqa: BLE001 - a callback's bug goes to on_crash, not into the event loop
-            self._crash(raised)
+            self._abort_and_report_crash(raised)
 
     async def _wait_with_timeout(self, waiting: asyncio.Future[_T], seconds: float) -> _T:
-        timeout_error = NoReply(self.peer.actor, f"no reply within {seconds:g} s")
+        timeout_error = NoReply(self.peer.actor_name, f"no reply within {seconds:g} s")
         timer = self._loop.call_later(seconds, _fail_if_pending, waiting, timeout_error)
         try:
             return await waiting
@@ -549,87 +578,87 @@ class Connection(asyncio.Protocol):
         try:
             reply = self._handler(self, message)
         except Error as error:
-            reply = to_failure(error)
+            reply = error_to_failure(error)
         if isinstance(reply, DeferredReply) and not reply.done():
-            reply.send = partial(self._reply, number)
+            reply.send_callback = partial(self._send_or_hold_reply, number)
             return
         if reply is None or isinstance(reply, msgspec.Struct):
-            self._reply(number, reply)
+            self._send_or_hold_reply(number, reply)
             return
         future = asyncio.ensure_future(reply)
         if future is not reply:
-            self._tasks[future] = None
-            future.add_done_callback(self._tasks.pop)
+            self._handler_tasks[future] = None
+            future.add_done_callback(self._handler_tasks.pop)
         future.add_done_callback(partial(self._on_handler_finished, number))
 
     def _on_handler_finished(self, number: int, future: asyncio.Future[Payload | None]) -> None:
         """Send the reply of an asynchronous handler that has finished."""
         if future.cancelled():
-            reply: Payload | None = to_failure(
+            reply: Payload | None = error_to_failure(
                 NoReply("the request was cancelled", "the server had already started to run it")
             )
         elif (error := future.exception()) is None:
             reply = future.result()
         elif isinstance(error, Error):
-            reply = to_failure(error)
+            reply = error_to_failure(error)
         else:
-            self._crash(error)
+            self._abort_and_report_crash(error)
             return
-        self._reply(number, reply)
+        self._send_or_hold_reply(number, reply)
 
-    def _reply(self, number: int, reply: Payload | None, kind: int = REPLY) -> None:
+    def _send_or_hold_reply(self, number: int, reply: Payload | None, kind: int = REPLY) -> None:
         """Send a reply, or queue it while the transport's write buffer is full."""
         if self._close_reason is not None:
             return
-        if self._send_buffer.paused:
-            self._held_replies.append((number, reply, kind))
+        if self._send_buffer.is_writing_paused:
+            self._replies_awaiting_buffer_space.append((number, reply, kind))
         else:
             self._send_reply(number, reply, kind)
 
     def _send_reply(self, number: int, reply: Payload | None, kind: int) -> None:
         if self._is_fenced and kind == REPLY and not isinstance(reply, Failure):
-            reply = to_failure(stopped_before_reply_error())
+            reply = error_to_failure(stopped_before_reply_error())
         if reply is None and kind == REPLY:
             kind = EMPTY_REPLY
         try:
-            self._send_buffer.queue(kind, number, reply)
+            self._send_buffer.queue_frame(kind, number, reply)
         except LimitExceeded as error:
             sizes = f"{error.size:,} bytes (limit: {error.limit:,})"
-            self._send_buffer.queue(
-                kind, number, to_failure(OutcomeUnknown("the response is too large to send", sizes))
+            self._send_buffer.queue_frame(
+                kind, number, error_to_failure(OutcomeUnknown("the response is too large to send", sizes))
             )
         except (ValueError, TypeError, OverflowError) as error:
-            self._crash(error)
+            self._abort_and_report_crash(error)
             return
         self.unanswered_request_count -= 1
-        if not self._is_reading and self.unanswered_request_count == limits.CONNECTION_REQUESTS // 2:
+        if not self._is_reading and self.unanswered_request_count == limits.MAX_REQUESTS_PER_CONNECTION // 2:
             self._loop.call_soon(self._resume_reading)
 
     def _resume_reading(self) -> None:
         if self._close_reason is None and not self._is_reading:
             self._is_reading = True
             self._transport.resume_reading()
-            self.read()
+            self.handle_received_frames()
 
-    def _crash(self, error: BaseException) -> None:
+    def _abort_and_report_crash(self, error: BaseException) -> None:
         self.abort(f"the connection was closed after an internal error: {error!r}")
         self._on_crash(error)
 
-    def _end(self, reason: str) -> None:
+    def _mark_closed_and_fail_requests(self, reason: str) -> None:
         """Fail every pending request: with `Unreachable` if the peer cannot have run it, and otherwise `NoReply`."""
         self._close_reason, last_sent = reason, self._send_buffer.last_sent_request_number
         self._frame_parser = FrameParser(0)
-        self._send_buffer.stop()
-        self._held_replies.clear()
-        lost: dict[int, _ReplyReceiver | asyncio.Future[None]] = {
-            **self._reply_receivers,
+        self._send_buffer.discard_frames()
+        self._replies_awaiting_buffer_space.clear()
+        lost: dict[int, _ReplyCallbackOrFuture | asyncio.Future[None]] = {
+            **self._reply_receivers_by_request,
             **self._pong_futures,
         }
-        self._reply_receivers.clear()
+        self._reply_receivers_by_request.clear()
         self._pong_futures.clear()
         for number, waiting in lost.items():
             kind = NoReply if number <= last_sent else Unreachable
-            self._loop.call_soon(self._deliver_error, waiting, kind(self.peer.actor, reason))
+            self._loop.call_soon(self._deliver_error, waiting, kind(self.peer.actor_name, reason))
         self._closed_future.set_result(reason)
 
 

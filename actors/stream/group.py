@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from raylite.actors.stream.connection import Connection, Handler, OnCrash
+from raylite.actors.stream.connection import Connection, CrashCallback, RequestHandler
 from raylite.actors.stream.handshake import ACTOR_STOPPED_REASON, Identity
 
 
@@ -26,7 +26,7 @@ class ConnectionGroup:
     def add(self, connection: Connection) -> None:
         """Add a connection that has not handled a request yet."""
         self._connections[connection] = None
-        connection.on_finished(lambda: self._connections.pop(connection))
+        connection.on_closed_and_handlers_done(lambda: self._connections.pop(connection))
         if self.is_fenced:
             connection.fence(self._actor_name, ACTOR_STOPPED_REASON)
 
@@ -40,7 +40,7 @@ class ConnectionGroup:
         """Close all connections, cancel their handlers and wait for them. A handler may call this."""
         connections = [*self._connections]
         for connection in connections:
-            connection.shut_down()
+            connection.begin_shutdown()
         for connection in connections:
             await connection.wait_stopped()
 
@@ -53,6 +53,6 @@ class LocalActor:
     """
 
     identity: Identity
-    handler: Handler
-    on_crash: OnCrash
+    handler: RequestHandler
+    on_crash: CrashCallback
     connections: ConnectionGroup = field(default_factory=ConnectionGroup)

@@ -25,12 +25,20 @@ import msgspec
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.stream.codec import HELLO, PROOF, REFUSAL, WELCOME, Frame, ProtocolViolation, append_frame
+from raylite.actors.stream.codec import (
+    AUTH_PROOF,
+    HANDSHAKE_REFUSAL,
+    HELLO,
+    WELCOME,
+    Frame,
+    ProtocolViolation,
+    append_frame,
+)
 from raylite.policies.errors import Error, Unauthorized, Unreachable
-from raylite.policies.versions import PROTOCOL
+from raylite.policies.versions import PROTOCOL_VERSION
 
 _MAGIC: Final = int.from_bytes(b"raylite", "big")
-_PROTOCOL_NUMBER: Final = _MAGIC << 8 | PROTOCOL
+_PROTOCOL_NUMBER: Final = _MAGIC << 8 | PROTOCOL_VERSION
 _MAC_BYTES: Final = 32
 _NONCE_BYTES: Final = 32
 ACTOR_STOPPED_REASON: Final = "the actor has stopped"
@@ -56,21 +64,21 @@ def new_process_id() -> str:
 class Identity:
     """The name, region and key with which an actor authenticates itself in a handshake.
 
-    `key` comes from `derive_key`. `process` is a random id that changes whenever the process restarts.
+    `key` comes from `derive_key`. `process_id` is a random id that changes whenever the process restarts.
     """
 
-    actor: str
+    actor_name: str
     region: str
-    key: bytes = field(repr=False)
-    process: str = field(default_factory=new_process_id)
+    auth_key: bytes = field(repr=False)
+    process_id: str = field(default_factory=new_process_id)
 
 
 class Peer(msgspec.Struct, frozen=True):
     """The actor at the other end of a connection, as authenticated by the handshake."""
 
-    actor: str
+    actor_name: str
     region: str
-    process: str
+    process_id: str
 
 
 class Endpoint(msgspec.Struct, frozen=True):
@@ -87,7 +95,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     region: str
     host_actor: str = ""
 
-    def process_endpoint(self) -> Endpoint:
+    def listening_process_endpoint(self) -> Endpoint:
         """Return the endpoint of the process that listens here: the host's for a hosted actor, otherwise this one."""
         return Endpoint(self.host, self.port, self.host_actor, self.region) if self.host_actor else self
 
@@ -101,24 +109,24 @@ class _Greeting(msgspec.Struct, frozen=True, array_like=True):
     `expects` names the actor that the connecting side wants to reach. The listening side sends "".
     """
 
-    actor: str
+    actor_name: str
     region: str
-    process: str
+    process_id: str
     nonce: bytes
-    expects: str = ""
-    is_trunk: bool = False
+    expected_actor_name: str = ""
+    is_multiplexed: bool = False
 
-    def peer(self) -> Peer:
-        return Peer(self.actor, self.region, self.process)
+    def to_peer(self) -> Peer:
+        return Peer(self.actor_name, self.region, self.process_id)
 
 
 _GREETING_DECODER: Final = msgspec.msgpack.Decoder(_Greeting)
 
 
-def _encode_greeting(identity: Identity, expects: str = "", *, is_trunk: bool = False) -> bytes:
-    nonce = machine.here.token(_NONCE_BYTES)
+def _encode_greeting(identity: Identity, expects: str = "", *, is_multiplexed: bool = False) -> bytes:
+    nonce = machine.current_machine.secure_random_bytes(_NONCE_BYTES)
     return msgspec.msgpack.encode(
-        _Greeting(identity.actor, identity.region, identity.process, nonce, expects, is_trunk)
+        _Greeting(identity.actor_name, identity.region, identity.process_id, nonce, expects, is_multiplexed)
     )
 
 
@@ -144,7 +152,7 @@ def _encode_handshake_frame(kind: int, payload: bytes) -> bytes:
 
 
 def _parse_protocol_version(frame: Frame) -> int:
-    protocol, version = divmod(frame.number, 256)
+    protocol, version = divmod(frame.request_number, 256)
     if protocol != _MAGIC:
         raise ProtocolViolation("the peer does not use the raylite protocol")
     return version
@@ -155,14 +163,14 @@ def _describe_version_mismatch(listener: int, dialler: int) -> str:
     return f"the peer uses protocol version {listener}, but this process uses version {dialler}"
 
 
-class DiallerHandshake:
+class ClientHandshake:
     """The state of the authentication handshake on the side that opens the connection."""
 
-    def __init__(self, identity: Identity, endpoint: Endpoint, *, is_trunk: bool = False) -> None:
+    def __init__(self, identity: Identity, endpoint: Endpoint, *, is_multiplexed: bool = False) -> None:
         self._identity, self._endpoint = identity, endpoint
-        self._hello_payload = _encode_greeting(identity, endpoint.actor, is_trunk=is_trunk)
+        self._hello_payload = _encode_greeting(identity, endpoint.actor, is_multiplexed=is_multiplexed)
 
-    def hello(self) -> bytes:
+    def encode_hello(self) -> bytes:
         """Return the HELLO frame, which starts the handshake."""
         return _encode_handshake_frame(HELLO, self._hello_payload)
 
@@ -173,22 +181,24 @@ class DiallerHandshake:
         `ProtocolViolation`.
         """
         version = _parse_protocol_version(frame)
-        advice = "" if version == PROTOCOL else "Use the same raylite release on every node and client."
-        if frame.kind == REFUSAL:
+        advice = (
+            "" if version == PROTOCOL_VERSION else "Use the same raylite release on every node and client."
+        )
+        if frame.kind == HANDSHAKE_REFUSAL:
             raise self._unreachable_error(bytes(frame.payload).decode(errors="replace"), advice)
-        if version != PROTOCOL:
-            raise self._unreachable_error(_describe_version_mismatch(version, PROTOCOL), advice)
+        if version != PROTOCOL_VERSION:
+            raise self._unreachable_error(_describe_version_mismatch(version, PROTOCOL_VERSION), advice)
         if frame.kind != WELCOME:
             raise ProtocolViolation(f"handshake failed: expected WELCOME, received frame kind {frame.kind}")
         mac, welcome = bytes(frame.payload[:_MAC_BYTES]), bytes(frame.payload[_MAC_BYTES:])
         greeting = _decode_greeting(welcome)
-        key = self._identity.key
+        key = self._identity.auth_key
         if not hmac.compare_digest(mac, _compute_mac(key, b"listener", self._hello_payload, welcome)):
             raise Unauthorized(str(self._endpoint))
-        if greeting.actor != self._endpoint.actor:
-            raise self._unreachable_error(f"the address now belongs to {greeting.actor}")
-        return greeting.peer(), _encode_handshake_frame(
-            PROOF, _compute_mac(key, b"dialler", self._hello_payload, welcome)
+        if greeting.actor_name != self._endpoint.actor:
+            raise self._unreachable_error(f"the address now belongs to {greeting.actor_name}")
+        return greeting.to_peer(), _encode_handshake_frame(
+            AUTH_PROOF, _compute_mac(key, b"dialler", self._hello_payload, welcome)
         )
 
     def _unreachable_error(self, reason: str, advice: str = "") -> Error:
@@ -203,17 +213,17 @@ class HandshakeRefused(Exception):
         self.response = response
 
 
-class ListenerHandshake:
+class ServerHandshake:
     """The listening side of one handshake. `find` returns the identity of each actor that this listener serves.
 
     Attributes:
-        expected: The actor that the dialler asked for.
-        is_trunk: Whether the dialler asked for a multiplexed socket.
+        expected_actor_name: The actor that the dialler asked for.
+        is_multiplexed: Whether the dialler asked for a multiplexed socket.
     """
 
     def __init__(self, identity: Identity, find: Callable[[str], Identity | None] | None = None) -> None:
-        self.expected, self.is_trunk = "", False
-        self._identity, self._find = identity, find or {identity.actor: identity}.get
+        self.expected_actor_name, self.is_multiplexed = "", False
+        self._identity, self._find_identity = identity, find or {identity.actor_name: identity}.get
         self._hello_payload = b""
         self._welcome_payload = b""
         self._peer = Peer("", "", "")
@@ -227,38 +237,38 @@ class ListenerHandshake:
 
     def _handle_hello(self, frame: Frame) -> bytes:
         version = _parse_protocol_version(frame)
-        if version != PROTOCOL:
-            raise _refusal_error(_describe_version_mismatch(PROTOCOL, version))
+        if version != PROTOCOL_VERSION:
+            raise _refusal_error(_describe_version_mismatch(PROTOCOL_VERSION, version))
         if frame.kind != HELLO:
             raise ProtocolViolation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
         hello = bytes(frame.payload)
         greeting = _decode_greeting(hello)
-        self.expected, self.is_trunk = greeting.expects, greeting.is_trunk
-        identity = self._find(self.expected)
-        if identity is None and self.expected == self._identity.actor:
+        self.expected_actor_name, self.is_multiplexed = greeting.expected_actor_name, greeting.is_multiplexed
+        identity = self._find_identity(self.expected_actor_name)
+        if identity is None and self.expected_actor_name == self._identity.actor_name:
             raise _refusal_error(ACTOR_STOPPED_REASON)
         if identity is None:
-            raise _refusal_error(f"the address now belongs to {self._identity.actor}")
+            raise _refusal_error(f"the address now belongs to {self._identity.actor_name}")
         self._hello_payload, self._welcome_payload, self._peer = (
             hello,
             _encode_greeting(identity),
-            greeting.peer(),
+            greeting.to_peer(),
         )
         return _encode_handshake_frame(WELCOME, self._mac_for_role(b"listener") + self._welcome_payload)
 
     def _handle_proof(self, frame: Frame) -> Peer:
-        if frame.kind != PROOF or frame.number != _PROTOCOL_NUMBER:
+        if frame.kind != AUTH_PROOF or frame.request_number != _PROTOCOL_NUMBER:
             raise ProtocolViolation(f"handshake failed: expected PROOF, received frame kind {frame.kind}")
         if not hmac.compare_digest(bytes(frame.payload), self._mac_for_role(b"dialler")):
-            raise HandshakeRefused(f"{self._peer.actor} failed authentication")
+            raise HandshakeRefused(f"{self._peer.actor_name} failed authentication")
         return self._peer
 
     def _mac_for_role(self, role: bytes) -> bytes:
-        return _compute_mac(self._identity.key, role, self._hello_payload, self._welcome_payload)
+        return _compute_mac(self._identity.auth_key, role, self._hello_payload, self._welcome_payload)
 
 
 def _refusal_error(reason: str) -> HandshakeRefused:
-    return HandshakeRefused(reason, _encode_handshake_frame(REFUSAL, reason.encode()))
+    return HandshakeRefused(reason, _encode_handshake_frame(HANDSHAKE_REFUSAL, reason.encode()))
 
 
 class TlsContexts(NamedTuple):

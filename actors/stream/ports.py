@@ -7,7 +7,7 @@ import socket
 from contextlib import ExitStack
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.machine import describe_cause
+from raylite.actors.platform.machine import describe_exception
 from raylite.policies.errors import Unreachable
 
 _NO_FREE_PORT_ADVICE = (
@@ -22,16 +22,18 @@ def listen(host: str, ports: range) -> socket.socket:
     connections are in TIME_WAIT counts as free, so a restart needs no spare ports.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    first = int(machine.here.random() * len(ports))
+    first = int(machine.current_machine.random() * len(ports))
     for index in range(first, first + len(ports)):
         try:
             # This sets SO_REUSEADDR. Two processes can then bind one port, and only `listen` fails.
             return socket.create_server((host, ports[index % len(ports)]), family=family)
         except OSError as error:
             if error.errno not in (errno.EADDRINUSE, errno.EACCES):
-                reason = f"cannot listen in {_describe(ports)}: {describe_cause(error)}"
+                reason = f"cannot listen in {_describe_port_range(ports)}: {describe_exception(error)}"
                 raise Unreachable(f"node {host}", reason) from error
-    raise Unreachable(f"node {host}", f"no port is free in {_describe(ports)}", _NO_FREE_PORT_ADVICE)
+    raise Unreachable(
+        f"node {host}", f"no port is free in {_describe_port_range(ports)}", _NO_FREE_PORT_ADVICE
+    )
 
 
 def check_free_ports(host: str, ports: range, count: int) -> None:
@@ -43,9 +45,9 @@ def check_free_ports(host: str, ports: range, count: int) -> None:
             except Unreachable as error:
                 if error.advice != _NO_FREE_PORT_ADVICE:
                     raise
-                reason = f"raylite needs {count} free ports to start, and found {free} in {_describe(ports)}"
+                reason = f"raylite needs {count} free ports to start, and found {free} in {_describe_port_range(ports)}"
                 raise Unreachable(f"node {host}", reason, _NO_FREE_PORT_ADVICE) from None
 
 
-def _describe(ports: range) -> str:
+def _describe_port_range(ports: range) -> str:
     return f"actor_ports={ports[0]}-{ports[-1]}"

@@ -2,7 +2,7 @@
 
 `Server.start` listens and `connect` dials. Both yield a `Connection`, on which either side can send requests.
 Each peer costs one write per turn of the event loop, however many messages are sent in that turn.
-`connect_trunk` dials a socket that carries many connections. Every server accepts both kinds of socket.
+`connect_multiplexed_socket` dials a socket that carries many connections. Every server accepts both kinds of socket.
 """
 
 from __future__ import annotations
@@ -18,33 +18,33 @@ from itertools import count
 from typing import Any, Generic, TypeVar, cast
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.machine import describe_cause
+from raylite.actors.platform.machine import describe_exception
 from raylite.actors.stream.codec import Frame, FrameParser, Payload, ProtocolViolation
-from raylite.actors.stream.connection import Connection, Handler, OnCrash, WriteBatcher
+from raylite.actors.stream.connection import Connection, CrashCallback, RequestHandler, WriteBatcher
 from raylite.actors.stream.group import ConnectionGroup, LocalActor
 from raylite.actors.stream.handshake import (
-    DiallerHandshake,
+    ClientHandshake,
     Endpoint,
     HandshakeRefused,
     Identity,
-    ListenerHandshake,
     Peer,
+    ServerHandshake,
     TlsContexts,
 )
+from raylite.actors.stream.multiplexed_socket import ActorLookup, MultiplexedSocket
 from raylite.actors.stream.ports import listen
-from raylite.actors.stream.trunk import FindActor, Trunk
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.system import Settings
 
 _PORT_RETRY_BACKOFF = Backoff(0.1, 5.0)
-_ProtocolT = TypeVar("_ProtocolT", Connection, Trunk)
-RegionDelay = Callable[[str, str], float]
+_ProtocolT = TypeVar("_ProtocolT", Connection, MultiplexedSocket)
+RegionDelayFunction = Callable[[str, str], float]
 """Returns the simulated one-way delay between two regions, in seconds. Each write of a connection is delayed by it."""
 
 
-def simulated_region_delay(settings: Settings) -> RegionDelay | None:
+def simulated_region_delay(settings: Settings) -> RegionDelayFunction | None:
     """Return a function for the one-way delay between two regions in seconds, or None if none is simulated."""
     regions = settings.regions
     return (lambda one, other: (regions.round_trip_ms(one, other) or 0.0) / 2000) if settings.wan else None
@@ -64,19 +64,19 @@ def report_crash(error: BaseException) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _ConnectionFactory:
-    """Turns a socket that has completed its handshake into a `Connection` or a `Trunk`."""
+    """Turns a socket that has completed its handshake into a `Connection` or a `MultiplexedSocket`."""
 
     region: str
-    distance: RegionDelay | None
-    cork: WriteBatcher
+    region_delay: RegionDelayFunction | None
+    write_batcher: WriteBatcher
 
-    def open(
+    def create_connection(
         self, local_actor: LocalActor, transport: asyncio.Transport, frames: FrameParser, peer: Peer
     ) -> Connection:
         """Create a `Connection` on an authenticated socket.
 
-        After storing the connection, the caller must call `Connection.read` for any bytes that followed the
-        handshake.
+        After storing the connection, the caller must call `Connection.handle_received_frames` for any bytes that
+        followed the handshake.
         """
         connection = Connection(
             transport,
@@ -84,31 +84,37 @@ class _ConnectionFactory:
             peer,
             local_actor.handler,
             local_actor.on_crash,
-            cork=self.cork,
+            write_batcher=self.write_batcher,
             delay=self._simulated_delay_seconds(peer),
         )
-        frames.limit = limits.FRAME_BYTES
+        frames.max_frame_bytes = limits.MAX_FRAME_BYTES
         local_actor.connections.add(connection)
-        set_silence_timeout(transport.get_extra_info("socket"))
+        set_dead_peer_timeout(transport.get_extra_info("socket"))
         transport.set_protocol(connection)
         return connection
 
-    def open_trunk(
-        self, find: FindActor | None, transport: asyncio.Transport, frames: FrameParser, peer: Peer
-    ) -> Trunk:
-        """Create a `Trunk` on an authenticated socket.
+    def create_multiplexed_socket(
+        self, find: ActorLookup | None, transport: asyncio.Transport, frames: FrameParser, peer: Peer
+    ) -> MultiplexedSocket:
+        """Create a `MultiplexedSocket` on an authenticated socket.
 
-        After storing the result, the caller must call `Trunk.read` for any bytes that followed the handshake.
+        After storing the result, the caller must call `MultiplexedSocket.handle_received_frames` for any bytes that
+        followed the handshake.
         """
-        trunk = Trunk(
-            transport, frames, peer, cork=self.cork, delay=self._simulated_delay_seconds(peer), find=find
+        shared_socket = MultiplexedSocket(
+            transport,
+            frames,
+            peer,
+            write_batcher=self.write_batcher,
+            delay=self._simulated_delay_seconds(peer),
+            find=find,
         )
-        set_silence_timeout(transport.get_extra_info("socket"))
-        transport.set_protocol(trunk)
-        return trunk
+        set_dead_peer_timeout(transport.get_extra_info("socket"))
+        transport.set_protocol(shared_socket)
+        return shared_socket
 
     def _simulated_delay_seconds(self, peer: Peer) -> float:
-        return 0.0 if self.distance is None else self.distance(self.region, peer.region)
+        return 0.0 if self.region_delay is None else self.region_delay(self.region, peer.region)
 
 
 class Server:
@@ -117,26 +123,28 @@ class Server:
     `failed_handshake_count` counts the sockets that closed before they were authenticated.
     """
 
-    def __init__(self, local_actor: LocalActor, factory: _ConnectionFactory, find_guest: FindActor) -> None:
-        self._endpoint = Endpoint("", 0, local_actor.identity.actor, local_actor.identity.region)
+    def __init__(self, local_actor: LocalActor, factory: _ConnectionFactory, find_guest: ActorLookup) -> None:
+        self._endpoint = Endpoint("", 0, local_actor.identity.actor_name, local_actor.identity.region)
         self._port_error: Unreachable | None = None
         self._port_wait_task: asyncio.Task[None] | None = None
         self.failed_handshake_count = 0
-        self._local_actor, self._connection_factory, self._find_hosted_actor = (
+        self._local_actor, self._connection_factory, self._find_guest = (
             local_actor,
             factory,
             find_guest,
         )
-        self._sockets_in_handshake: dict[_AcceptedSocket, None] = {}
-        self._trunks: dict[Trunk, None] = {}
-        self._listener: asyncio.Server | None = None
+        self._sockets_in_handshake: dict[_ServerHandshakeProtocol, None] = {}
+        self._multiplexed_sockets: dict[MultiplexedSocket, None] = {}
+        self._tcp_listener: asyncio.Server | None = None
         self._unix_listener: asyncio.Server | None = None
 
     @classmethod
     async def start(
-        cls, identity: Identity, handler: Handler, host: str, port: int = 0, *, on_crash: OnCrash = report_crash,
-        tls: TlsContexts | None = None, distance: RegionDelay | None = None, cork: WriteBatcher | None = None,
-        connections: ConnectionGroup | None = None, find_guest: FindActor = lambda name: None,
+        cls, identity: Identity, handler: RequestHandler, host: str, port: int = 0, *,
+        on_crash: CrashCallback = report_crash,
+        tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
+        write_batcher: WriteBatcher | None = None,
+        connections: ConnectionGroup | None = None, find_guest: ActorLookup = lambda name: None,
         ports: range | None = None,
     ) -> Server:  # fmt: skip
         """Return a server that listens on `host`, on a free port unless one is given. Raises OSError.
@@ -150,28 +158,30 @@ class Server:
         loop = asyncio.get_running_loop()
         local_actor = LocalActor(identity, handler, on_crash, connections or ConnectionGroup())
         server = cls(
-            local_actor, _ConnectionFactory(identity.region, distance, cork or WriteBatcher(loop)), find_guest
+            local_actor,
+            _ConnectionFactory(identity.region, distance, write_batcher or WriteBatcher(loop)),
+            find_guest,
         )
         if ports is None:
             await server._listen(host, tls, host, port)
-        elif not await server._try_listen_in_range(host, tls, ports):
+        elif not await server._try_listen_in_port_range(host, tls, ports):
             server._port_wait_task = loop.create_task(server._wait_for_port(host, tls, ports))
         return server
 
     async def _listen(self, host: str, tls: TlsContexts | None, *address: Any, **options: Any) -> None:
         """Start to accept connections. `address` and `options` are passed to asyncio's `create_server`."""
         loop, identity = asyncio.get_running_loop(), self._local_actor.identity
-        accepted = partial(_AcceptedSocket, self, identity)
+        accepted = partial(_ServerHandshakeProtocol, self, identity)
         if tls is not None:
-            options |= {"ssl": tls.server, "ssl_handshake_timeout": limits.HELLO_SECONDS}
-        self._listener = listener = await loop.create_server(accepted, *address, **options)
+            options |= {"ssl": tls.server, "ssl_handshake_timeout": limits.HANDSHAKE_TIMEOUT_SECONDS}
+        self._tcp_listener = listener = await loop.create_server(accepted, *address, **options)
         bound: int = listener.sockets[0].getsockname()[1]
-        unix_socket = machine.here.listen_locally(host, bound) if tls is None else None
+        unix_socket = machine.current_machine.listen_on_unix_socket(host, bound) if tls is None else None
         if unix_socket is not None:
             self._unix_listener = await loop.create_unix_server(accepted, sock=unix_socket)
-        self._endpoint, self._port_error = Endpoint(host, bound, identity.actor, identity.region), None
+        self._endpoint, self._port_error = Endpoint(host, bound, identity.actor_name, identity.region), None
 
-    async def _try_listen_in_range(self, host: str, tls: TlsContexts | None, ports: range) -> bool:
+    async def _try_listen_in_port_range(self, host: str, tls: TlsContexts | None, ports: range) -> bool:
         try:
             listener = listen(host, ports)
         except Unreachable as error:
@@ -183,8 +193,10 @@ class Server:
     async def _wait_for_port(self, host: str, tls: TlsContexts | None, ports: range) -> None:
         try:
             for attempt in count():
-                await asyncio.sleep(_PORT_RETRY_BACKOFF.delay(attempt, machine.here.random()))
-                if await self._try_listen_in_range(host, tls, ports):
+                await asyncio.sleep(
+                    _PORT_RETRY_BACKOFF.delay_seconds(attempt, machine.current_machine.random())
+                )
+                if await self._try_listen_in_port_range(host, tls, ports):
                     return
         except Exception as error:  # noqa: BLE001 - no caller awaits this task
             self._local_actor.on_crash(error)
@@ -197,7 +209,7 @@ class Server:
         return self._endpoint
 
     @property
-    def problems(self) -> tuple[str, ...]:
+    def port_problems(self) -> tuple[str, ...]:
         """A status message that says why the server has no port to listen on. Empty while it listens."""
         error = self._port_error
         return () if error is None else (f"{error.summary}. {error.advice}",)
@@ -208,9 +220,9 @@ class Server:
         return frozenset(connection for connection in self._local_actor.connections if connection.is_open)
 
     @property
-    def trunks(self) -> tuple[Trunk, ...]:
+    def multiplexed_sockets(self) -> tuple[MultiplexedSocket, ...]:
         """The accepted multiplexed sockets that are open now."""
-        return tuple(trunk for trunk in self._trunks if trunk.is_open)
+        return tuple(shared_socket for shared_socket in self._multiplexed_sockets if shared_socket.is_open)
 
     @property
     def pending_handshake_count(self) -> int:
@@ -222,63 +234,65 @@ class Server:
         if self._port_wait_task is not None:
             self._port_wait_task.cancel()
             await asyncio.wait([self._port_wait_task])
-        listeners = [one for one in (self._listener, self._unix_listener) if one is not None]
+        listeners = [one for one in (self._tcp_listener, self._unix_listener) if one is not None]
         for one in listeners:
             one.close()
         for accepted in list(self._sockets_in_handshake):
             accepted.close()
-        self._local_actor.connections.fence(self._local_actor.identity.actor)
-        trunks = [*self._trunks]
-        for trunk in trunks:
-            trunk.close()
+        self._local_actor.connections.fence(self._local_actor.identity.actor_name)
+        shared_sockets = [*self._multiplexed_sockets]
+        for shared_socket in shared_sockets:
+            shared_socket.close()
         await self._local_actor.connections.stop()
-        for trunk in trunks:
-            await trunk.wait_closed()
+        for shared_socket in shared_sockets:
+            await shared_socket.wait_closed()
         for one in listeners:
             await one.wait_closed()
 
-    def on_handshake_started(self, accepted: _AcceptedSocket) -> None:
+    def on_handshake_started(self, accepted: _ServerHandshakeProtocol) -> None:
         """Track a socket's handshake. If too many are in progress, drop the oldest."""
         self._sockets_in_handshake[accepted] = None
-        if len(self._sockets_in_handshake) > limits.WAITING_HELLOS:
+        if len(self._sockets_in_handshake) > limits.MAX_PENDING_HANDSHAKES:
             next(iter(self._sockets_in_handshake)).close()
 
-    def on_handshake_failed(self, accepted: _AcceptedSocket) -> None:
+    def on_handshake_failed(self, accepted: _ServerHandshakeProtocol) -> None:
         """Forget a socket that closed before its handshake was complete."""
         self._sockets_in_handshake.pop(accepted, None)
         self.failed_handshake_count += 1
 
     def on_handshake_completed(
         self,
-        accepted: _AcceptedSocket,
-        handshake: ListenerHandshake,
+        accepted: _ServerHandshakeProtocol,
+        handshake: ServerHandshake,
         transport: asyncio.Transport,
         frames: FrameParser,
         peer: Peer,
     ) -> None:
         """Turn an authenticated socket into a connection to the requested actor, or into a multiplexed socket."""
-        local_actor = self.find(handshake.expected)
+        local_actor = self.find_actor(handshake.expected_actor_name)
         if local_actor is None:  # the actor stopped during the handshake
             transport.abort()
             return
         self._sockets_in_handshake.pop(accepted, None)
-        if handshake.is_trunk:
-            trunk = self._connection_factory.open_trunk(self.find, transport, frames, peer)
-            self._trunks[trunk] = None
-            trunk.on_closed(lambda: self._trunks.pop(trunk))
-            trunk.read()
+        if handshake.is_multiplexed:
+            shared_socket = self._connection_factory.create_multiplexed_socket(
+                self.find_actor, transport, frames, peer
+            )
+            self._multiplexed_sockets[shared_socket] = None
+            shared_socket.on_closed(lambda: self._multiplexed_sockets.pop(shared_socket))
+            shared_socket.handle_received_frames()
         else:
-            connection = self._connection_factory.open(local_actor, transport, frames, peer)
+            connection = self._connection_factory.create_connection(local_actor, transport, frames, peer)
             connection.waits_for_peer_close = True
-            connection.read()
+            connection.handle_received_frames()
 
-    def find(self, actor: str) -> LocalActor | None:
+    def find_actor(self, actor: str) -> LocalActor | None:
         """Return the named actor, which is the server's own or a hosted one. Return None if it is absent or fenced."""
         own = self._local_actor
         if own.connections.is_fenced:
             return None
         try:
-            local_actor = own if actor == own.identity.actor else self._find_hosted_actor(actor)
+            local_actor = own if actor == own.identity.actor_name else self._find_guest(actor)
         except Exception as error:  # noqa: BLE001 - a host's bug goes to on_crash, not into the event loop
             own.on_crash(error)
             return None
@@ -286,11 +300,11 @@ class Server:
 
     def identity_of(self, actor: str) -> Identity | None:
         """Return the handshake identity of the named actor, or None if it is absent or fenced."""
-        local_actor = self.find(actor)
+        local_actor = self.find_actor(actor)
         return None if local_actor is None else local_actor.identity
 
 
-class _AcceptedSocket(asyncio.Protocol):
+class _ServerHandshakeProtocol(asyncio.Protocol):
     """The asyncio protocol that runs the handshake on an accepted socket, until it is authenticated.
 
     Such sockets are limited in bytes, time and number.
@@ -299,14 +313,14 @@ class _AcceptedSocket(asyncio.Protocol):
     def __init__(self, server: Server, identity: Identity) -> None:
         self._server = server
         self._frame_parser = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
-        self._handshake = ListenerHandshake(identity, server.identity_of)
+        self._handshake = ServerHandshake(identity, server.identity_of)
         self._transport: asyncio.Transport | None = None
         self._handshake_timeout_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
         self._handshake_timeout_timer = asyncio.get_running_loop().call_later(
-            limits.HELLO_SECONDS, self.close
+            limits.HANDSHAKE_TIMEOUT_SECONDS, self.close
         )
         self._server.on_handshake_started(self)
 
@@ -333,7 +347,7 @@ class _AcceptedSocket(asyncio.Protocol):
 
     def _handle_frames(self) -> None:
         while self._transport is not None and not self._transport.is_closing():
-            frame = self._frame_parser.next()
+            frame = self._frame_parser.next_frame()
             if frame is None:
                 return
             result = self._handshake.receive(frame)
@@ -351,38 +365,47 @@ class _AcceptedSocket(asyncio.Protocol):
 
 
 async def connect(
-    identity: Identity, endpoint: Endpoint, handler: Handler, *, on_crash: OnCrash = report_crash,
-    tls: TlsContexts | None = None, distance: RegionDelay | None = None, cork: WriteBatcher | None = None,
-    seconds: float = limits.CONNECT_SECONDS, connections: ConnectionGroup | None = None,
+    identity: Identity, endpoint: Endpoint, handler: RequestHandler, *, on_crash: CrashCallback = report_crash,
+    tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
+    write_batcher: WriteBatcher | None = None,
+    seconds: float = limits.CONNECT_TIMEOUT_SECONDS, connections: ConnectionGroup | None = None,
 ) -> Connection:  # fmt: skip
     """Return an authenticated connection to the endpoint's actor within `seconds`. It joins `connections`.
 
     Raises `Unauthorized` if the peer has another key. Raises `Unreachable` if nothing responds at the
     address, another actor listens there, or the peer uses another protocol version.
     """
-    factory = _ConnectionFactory(identity.region, distance, cork or WriteBatcher(asyncio.get_running_loop()))
+    factory = _ConnectionFactory(
+        identity.region, distance, write_batcher or WriteBatcher(asyncio.get_running_loop())
+    )
     local_actor = LocalActor(identity, handler, on_crash, connections or ConnectionGroup())
     return await _dial(
-        DiallerHandshake(identity, endpoint), endpoint, partial(factory.open, local_actor), tls, seconds
+        ClientHandshake(identity, endpoint),
+        endpoint,
+        partial(factory.create_connection, local_actor),
+        tls,
+        seconds,
     )
 
 
-async def connect_trunk(
+async def connect_multiplexed_socket(
     identity: Identity,
     endpoint: Endpoint,
     *,
-    cork: WriteBatcher,
+    write_batcher: WriteBatcher,
     tls: TlsContexts | None = None,
-    distance: RegionDelay | None = None,
-) -> Trunk:
+    distance: RegionDelayFunction | None = None,
+) -> MultiplexedSocket:
     """Return an authenticated multiplexed socket to the process at an endpoint. Raise as `connect`."""
-    opened = partial(_ConnectionFactory(identity.region, distance, cork).open_trunk, None)
-    handshake = DiallerHandshake(identity, endpoint, is_trunk=True)
-    return await _dial(handshake, endpoint, opened, tls, limits.CONNECT_SECONDS)
+    opened = partial(
+        _ConnectionFactory(identity.region, distance, write_batcher).create_multiplexed_socket, None
+    )
+    handshake = ClientHandshake(identity, endpoint, is_multiplexed=True)
+    return await _dial(handshake, endpoint, opened, tls, limits.CONNECT_TIMEOUT_SECONDS)
 
 
 async def _dial(
-    handshake: DiallerHandshake, endpoint: Endpoint,
+    handshake: ClientHandshake, endpoint: Endpoint,
     opened: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT],
     tls: TlsContexts | None, seconds: float,
 ) -> _ProtocolT:  # fmt: skip
@@ -393,8 +416,12 @@ async def _dial(
     context = None if tls is None else tls.client
     try:
         async with asyncio.timeout(seconds):
-            caller = partial(_DialledSocket, handshake, endpoint, opened, ready)
-            unix_socket = machine.here.connect_locally(endpoint.host, endpoint.port) if tls is None else None
+            caller = partial(_ClientHandshakeProtocol, handshake, endpoint, opened, ready)
+            unix_socket = (
+                machine.current_machine.connect_to_unix_socket(endpoint.host, endpoint.port)
+                if tls is None
+                else None
+            )
             if unix_socket is not None:
                 transport, _ = await loop.create_unix_connection(caller, sock=unix_socket)
             else:
@@ -407,50 +434,50 @@ async def _dial(
     except TimeoutError:
         raise Unreachable(str(endpoint), f"could not connect: no response within {seconds:g} s") from None
     except OSError as error:
-        raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
+        raise Unreachable(str(endpoint), f"could not connect: {describe_exception(error)}") from error
 
 
-class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
+class _ClientHandshakeProtocol(asyncio.Protocol, Generic[_ProtocolT]):
     """The asyncio protocol that runs the handshake on an outgoing socket, until the listener is authenticated."""
 
     def __init__(
-        self, handshake: DiallerHandshake, endpoint: Endpoint,
+        self, handshake: ClientHandshake, endpoint: Endpoint,
         opened: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT],
         ready: asyncio.Future[_ProtocolT],
     ) -> None:  # fmt: skip
         self._handshake, self._endpoint = handshake, endpoint
-        self._opened: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT] = opened
+        self._create_protocol: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT] = opened
         self._ready_future: asyncio.Future[_ProtocolT] = ready
         self._frame_parser = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
-        self._transport.write(self._handshake.hello())
+        self._transport.write(self._handshake.encode_hello())
 
     def data_received(self, data: bytes) -> None:
         self._frame_parser.feed(data)
         try:
-            frame = self._frame_parser.next()
+            frame = self._frame_parser.next_frame()
             if frame is not None:
                 self._handle_frame(frame)
         except ProtocolViolation as violation:
-            self._fail(
+            self._fail_handshake(
                 Unreachable(
                     str(self._endpoint),
                     f"could not connect, because the peer sent an invalid handshake ({violation})",
                 )
             )
         except Error as error:
-            self._fail(error)
+            self._fail_handshake(error)
 
     def connection_lost(self, exc: Exception | None) -> None:
         reason = (
-            f"connection lost: {describe_cause(exc)}"
+            f"connection lost: {describe_exception(exc)}"
             if exc
             else "the peer closed the connection during the handshake"
         )
-        self._fail(Unreachable(str(self._endpoint), reason))
+        self._fail_handshake(Unreachable(str(self._endpoint), reason))
 
     def _handle_frame(self, frame: Frame) -> None:
         transport = self._transport
@@ -458,16 +485,16 @@ class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
             return
         peer, proof = self._handshake.receive(frame)
         transport.write(proof)
-        connection = self._opened(transport, self._frame_parser, peer)
+        connection = self._create_protocol(transport, self._frame_parser, peer)
         self._ready_future.set_result(connection)
-        connection.read()
+        connection.handle_received_frames()
 
-    def _fail(self, error: Error) -> None:
+    def _fail_handshake(self, error: Error) -> None:
         if not self._ready_future.done():
             self._ready_future.set_exception(error)
 
 
-def set_silence_timeout(connected: socket.socket) -> None:
+def set_dead_peer_timeout(connected: socket.socket) -> None:
     """Make a TCP socket fail if its peer goes silent. The kernel would wait 15 minutes for a vanished machine."""
     if connected.family is not socket.AF_UNIX:
-        machine.here.set_tcp_timeout(connected, limits.TCP_TIMEOUT_SECONDS)
+        machine.current_machine.set_tcp_timeout(connected, limits.TCP_TIMEOUT_SECONDS)

@@ -19,15 +19,15 @@ class Checkpointer:
     """Copies the WAL into the database file, but only while every entry in the WAL is committed.
 
     Attributes:
-        full: The error of the last checkpoint if it ran out of disk space, or None.
+        disk_full_error: The error of the last checkpoint if it ran out of disk space, or None.
     """
 
     def __init__(
         self, name: str, file: PrimaryFile, writer: Writer, reads: ReadPool, leader: Leader, spawn: SpawnTask
     ) -> None:
-        self.full: StorageFull | None = None
-        self._name, self._file, self._writer, self._read_pool = name, file, writer, reads
-        self._leader, self._spawn = leader, spawn
+        self.disk_full_error: StorageFull | None = None
+        self._database_name, self._file, self._writer, self._read_pool = name, file, writer, reads
+        self._leader, self._spawn_task = leader, spawn
         self._is_running = False
 
     def refusal(self) -> StorageFull | Overloaded | None:
@@ -39,18 +39,21 @@ class Checkpointer:
         if size < bound:
             return None
         what = (
-            f"writes to database {self._name!r} are paused until its WAL is checkpointed, "
+            f"writes to database {self._database_name!r} are paused until its WAL is checkpointed, "
             f"because the WAL has reached {bound:,} bytes"
         )
-        return self.full or Overloaded(what, bound)
+        return self.disk_full_error or Overloaded(what, bound)
 
     def start_if_due(self) -> None:
         """Make a checkpoint the writer's next job, if the WAL is large and no entry waits for a quorum."""
         if self._file.wal_bytes < limits.WAL_CHECKPOINT_BYTES or self._is_running:
             return
-        if not self._leader.commit_index.uncommitted and self._writer.state is not WriterState.CLOSED:
-            self._is_running, committed = True, self._leader.committed
-            self._spawn(
+        if (
+            not self._leader.commit_index.uncommitted_chunk_count
+            and self._writer.state is not WriterState.CLOSED
+        ):
+            self._is_running, committed = True, self._leader.commit_position
+            self._spawn_task(
                 self._await_checkpoint(
                     self._writer.run_maintenance(partial(self._file.checkpoint, committed)), committed
                 )
@@ -61,17 +64,17 @@ class Checkpointer:
         pause = 0.0
         try:
             size = await checkpoint
-            self.full = None
-            if size >= limits.WAL_CHECKPOINT_BYTES and self._leader.committed == committed:
-                pause = limits.RETRY_SECONDS
+            self.disk_full_error = None
+            if size >= limits.WAL_CHECKPOINT_BYTES and self._leader.commit_position == committed:
+                pause = limits.RETRY_DELAY_SECONDS
         except StorageFull as error:
-            self.full, pause = error, limits.DISK_FULL_RETRY_SECONDS
+            self.disk_full_error, pause = error, limits.DISK_FULL_RETRY_SECONDS
         except Unreachable:
             if self._writer.state is WriterState.CLOSED:
                 return
             raise
         if self.refusal() is None:
-            self._writer.resume()
+            self._writer.resume_after_checkpoint()
         await asyncio.sleep(pause)
         self._is_running = False
         self.start_if_due()

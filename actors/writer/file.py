@@ -17,16 +17,16 @@ import apsw
 import msgspec
 
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
-from raylite.actors.core.idempotency import encode_outcomes
+from raylite.actors.core.idempotency import encode_keyed_outcomes
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.memory import MemoryBudget
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.actors.sqlite.engine import Engine, ExtensionFactories
-from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, check_file
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.sqlite.execution import ExecutionResult
+from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_database_file
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, is_final_outcome
 from raylite.actors.writer.wal_reader import WalReader
@@ -42,7 +42,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Query
 from raylite.policies.quorum import Members
-from raylite.policies.status import FileCheck
+from raylite.policies.status import DatabaseFileCheck
 
 _FIRST_COMMIT_POLL_SECONDS: Final = 0.0002
 _MAX_COMMIT_POLL_SECONDS: Final = 0.02
@@ -57,7 +57,7 @@ class JobResult(msgspec.Struct, frozen=True):
         wrote_entry: Whether the job, or an earlier attempt with the same idempotency key, created a log entry.
     """
 
-    execution: Execution
+    execution: ExecutionResult
     position: Bookmark
     wrote_entry: bool
 
@@ -68,12 +68,12 @@ class PrimaryFile:
     The main file holds only committed pages, so no checkpoint runs while an entry in the WAL waits for its quorum.
 
     Attributes:
-        memory: The memory budget of the process.
+        memory_budget: The memory budget of the process.
     """
 
     def __init__(
         self,
-        generation: DatabaseGeneration,
+        generation: DatabaseFileGeneration,
         writer: EntryWriter,
         deliver: Callable[[Sequence[NewChunk]], None],
         config: Config = DEFAULT_CONFIG,
@@ -82,19 +82,19 @@ class PrimaryFile:
         cached_statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
         """Open the file. `deliver` gets every new log chunk in order, even if the write's client no longer waits."""
-        self.database = generation.database
-        self._generation, self._entry_writer, self._deliver = generation, writer, deliver
-        self._keys = generation.keys
+        self.database_path = generation.database_path
+        self._file_generation, self._entry_writer, self._deliver_chunks = generation, writer, deliver
+        self._keys = generation.idempotency_keys
         self._running_queries: Sequence[Query] = ()
-        self._outcomes_to_store: Sequence[Execution] = ()
-        self._snapshots = Snapshots()
-        self.memory = MemoryBudget()
-        path = generation.database
+        self._outcomes_to_store: Sequence[ExecutionResult] = ()
+        self._snapshots = OpenSnapshots()
+        self.memory_budget = MemoryBudget()
+        path = generation.database_path
         # Closing any descriptor of a file drops all locks that this process has on it, SQLite's too: this one stays
         # open for as long as SQLite's.
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            self.engine = Engine.writer(
+            self.engine = Engine.open_writer(
                 str(path), self._log_commit, config, extensions, statements=cached_statements
             )
         except Error:
@@ -112,17 +112,21 @@ class PrimaryFile:
         A query whose idempotency key is known gets its stored outcome. If the key may have been forgotten, the query
         does not run, and fails with `KeyForgotten`.
         """
-        before, stored = self._entry_writer.tail, self.stored_result(query)
+        before, stored = self._entry_writer.last_chunk_position, self.find_stored_result(query)
         if stored is not None:
             return stored
         self._running_queries = (query,)
         if cursor is None:
-            execution = self.memory.execute(self.engine, query, seconds, refusal)
+            execution = self.memory_budget.execute(self.engine, query, seconds, refusal)
         else:
-            execution = cursor.fill(
-                partial(self.memory.execute, self.engine, query, seconds, refusal, math.inf)
+            execution = cursor.run_and_spool(
+                partial(self.memory_budget.execute, self.engine, query, seconds, refusal, math.inf)
             )
-        if query.repeated and is_final_outcome(execution) and self._entry_writer.tail == before:
+        if (
+            query.repeated
+            and is_final_outcome(execution)
+            and self._entry_writer.last_chunk_position == before
+        ):
             # The retry changed nothing, but an earlier attempt may still be in flight, and must not run later.
             self.store_outcome(query, execution)
         self._running_queries = ()
@@ -133,43 +137,47 @@ class PrimaryFile:
 
         If the write has not run, it is recorded as abandoned, so that it never runs.
         """
-        before, stored = self._entry_writer.tail, self.stored_result(query)
+        before, stored = self._entry_writer.last_chunk_position, self.find_stored_result(query)
         if stored is not None:
             return stored
-        abandoned = Execution(
+        abandoned = ExecutionResult(
             [], False, StatementError("the write was abandoned after its response was lost")
         )
         self.store_outcome(query, abandoned)
         return self.build_result(abandoned, before)
 
-    def skip(self, error: Error | None = None) -> JobResult:
+    def build_skipped_result(self, error: Error | None = None) -> JobResult:
         """Return the `JobResult` of a query that is not run. `error` says why."""
-        return self.build_result(Execution([], False, error), self._entry_writer.tail)
+        return self.build_result(ExecutionResult([], False, error), self._entry_writer.last_chunk_position)
 
     def commit_group(self, queries: Sequence[Query], seconds: float) -> list[JobResult]:
-        """Run queries in one transaction, which becomes one log entry. Raises as `Engine.execute_group` does.
+        """Run queries in one transaction, which becomes one log entry. Raises as `Engine.execute_group_commit` does.
 
         A query with a known or forgotten idempotency key gets its result as in `run`, and does not affect the others.
         """
-        before, stored = self._entry_writer.tail, list(map(self.stored_result, queries))
+        before, stored = self._entry_writer.last_chunk_position, list(map(self.find_stored_result, queries))
         self._running_queries = [query for query, one in zip(queries, stored, strict=True) if one is None]
         try:
-            with self.memory.track_usage(self.engine):
+            with self.memory_budget.track_usage(self.engine):
                 executions = (
-                    self.engine.execute_group(self._running_queries, seconds) if self._running_queries else []
+                    self.engine.execute_group_commit(self._running_queries, seconds)
+                    if self._running_queries
+                    else []
                 )
         finally:
             self._running_queries = ()
-        position = self._entry_writer.tail
+        position = self._entry_writer.last_chunk_position
         new_results = iter([JobResult(one, position, one.wrote and position != before) for one in executions])
         return [one or next(new_results) for one in stored]
 
-    def run_transaction_step(self, query: Query, refusal: Error | None = None) -> Execution:
+    def run_transaction_step(self, query: Query, refusal: Error | None = None) -> ExecutionResult:
         """Run one query inside a transaction that the calling job controls. Its idempotency key is ignored."""
-        return self.memory.execute(self.engine, query, query.seconds, refusal)
+        return self.memory_budget.execute(self.engine, query, query.seconds, refusal)
 
     @contextlib.contextmanager
-    def storing_outcomes(self, queries: Sequence[Query], outcomes: Sequence[Execution]) -> Generator[None]:
+    def storing_outcomes(
+        self, queries: Sequence[Query], outcomes: Sequence[ExecutionResult]
+    ) -> Generator[None]:
         """Make a commit within the block store each query's result or error under the query's idempotency key."""
         self._running_queries, self._outcomes_to_store = queries, outcomes
         try:
@@ -177,39 +185,41 @@ class PrimaryFile:
         finally:
             self._running_queries = self._outcomes_to_store = ()
 
-    def store_outcome(self, query: Query, outcome: Execution) -> None:
+    def store_outcome(self, query: Query, outcome: ExecutionResult) -> None:
         """Create a log entry with only the query's result or error, so that no other attempt at the query can run."""
         with self.storing_outcomes((query,), (outcome,)):
-            self._deliver([self._entry_writer.empty(self._encode_outcomes([outcome]))])
+            self._deliver_chunks([self._entry_writer.create_empty_entry(self._encode_outcomes([outcome]))])
 
-    def build_result(self, execution: Execution, before: Bookmark) -> JobResult:
+    def build_result(self, execution: ExecutionResult, before: Bookmark) -> JobResult:
         """Wrap an execution in a `JobResult`. `before` was the newest log entry when the execution began."""
-        position = self._entry_writer.tail
+        position = self._entry_writer.last_chunk_position
         return JobResult(execution, position, position != before)
 
     @property
-    def tail(self) -> Bookmark:
+    def newest_entry_position(self) -> Bookmark:
         """The newest log entry, which may not be committed yet."""
-        return self._entry_writer.tail
+        return self._entry_writer.last_chunk_position
 
-    def apply(self, write: Callable[[Engine], Execution]) -> JobResult:
+    def run_with_engine(self, write: Callable[[Engine], ExecutionResult]) -> JobResult:
         """Call `write` with the SQLite engine, within the memory budget, and return its result."""
-        before = self._entry_writer.tail
-        with self.memory.track_usage(self.engine):
+        before = self._entry_writer.last_chunk_position
+        with self.memory_budget.track_usage(self.engine):
             return self.build_result(write(self.engine), before)
 
-    def replace(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
+    def replace_content(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
         """Copy `source` over the database, as one log entry. Return the previous bookmark and the job's result."""
-        before = self._entry_writer.tail
-        self.engine.replace(source)
-        position = self._entry_writer.tail
-        return before, JobResult(Execution([], wrote=True), position, position != before)
+        before = self._entry_writer.last_chunk_position
+        self.engine.replace_database(source)
+        position = self._entry_writer.last_chunk_position
+        return before, JobResult(ExecutionResult([], wrote=True), position, position != before)
 
     def snapshot(self) -> tuple[Snapshot, JobResult]:
         """Return a snapshot of the current state, and a result that has the snapshot's position."""
         first_page = self._wal_reader.first_page() or os.pread(self._descriptor, PAGE_SIZE, 0)
-        result = JobResult(Execution([], False), self._entry_writer.tail, False)
-        return self._snapshots.add(Snapshot(self.database, first_page, lambda: self._wal_reader.size)), result
+        result = JobResult(ExecutionResult([], False), self._entry_writer.last_chunk_position, False)
+        return self._snapshots.add(
+            Snapshot(self.database_path, first_page, lambda: self._wal_reader.used_wal_bytes)
+        ), result
 
     def wait_for_read_position(self, deadline: float) -> Bookmark:
         """Return a log position at or after the newest commit that any read connection has seen.
@@ -218,52 +228,52 @@ class PrimaryFile:
 
         A reader can see a commit before it has become a log entry, so this waits for any commit in progress.
         """
-        commits = self.engine.commits
-        begun, pause = commits.begun, _FIRST_COMMIT_POLL_SECONDS
-        while commits.ended < begun:
+        commits = self.engine.commit_notifier
+        begun, pause = commits.started_commit_count, _FIRST_COMMIT_POLL_SECONDS
+        while commits.finished_commit_count < begun:
             if boottime() > deadline:
                 raise Unreachable(
                     "the primary",
                     "the read timed out waiting for a concurrent write to be added to the log",
                 )
-            machine.here.sleep(pause)
+            machine.current_machine.sleep(pause)
             pause = min(2 * pause, _MAX_COMMIT_POLL_SECONDS)
         return self._entry_writer.last_entry_position
 
     @property
     def wal_bytes(self) -> int:
         """The size of the used part of the WAL, as of the last commit or checkpoint. Any thread may read it."""
-        return self._wal_reader.size
+        return self._wal_reader.used_wal_bytes
 
     @property
     def wal_limit_bytes(self) -> int:
         """The WAL size at which writes pause. It is larger while an open snapshot keeps the WAL from restarting."""
-        return limits.WAL_SNAPSHOT_BYTES if self._snapshots.any_open else limits.WAL_PAUSE_BYTES
+        return limits.WAL_SNAPSHOT_BYTES if self._snapshots.has_open_snapshot else limits.WAL_PAUSE_BYTES
 
     @property
     def lost_commit(self) -> bool:
         """Whether SQLite committed a transaction that did not become a log entry. No write may follow it."""
-        return self.engine.lost_commit
+        return self.engine.has_undelivered_commit
 
     def log_membership_change(self, members: Members) -> None:
         """Create and deliver a log entry that changes the membership."""
-        self._deliver([self._entry_writer.members(members)])
+        self._deliver_chunks([self._entry_writer.create_membership_entry(members)])
 
     def checkpoint(self, committed: Bookmark) -> int:
         """Copy the WAL into the database file if all of it is committed. Return the WAL's used size afterwards."""
-        if committed.digest != self._entry_writer.tail.digest:
-            return self._wal_reader.size
-        self._generation.set_goal_position(committed)
+        if committed.digest != self._entry_writer.last_chunk_position.digest:
+            return self._wal_reader.used_wal_bytes
+        self._file_generation.set_replay_target_position(committed)
         frames, copied = self.engine.checkpoint_passive()
         if frames != copied:
-            return self._wal_reader.size
-        self._generation.set_applied_position(committed, self._keys)
+            return self._wal_reader.used_wal_bytes
+        self._file_generation.set_applied_position(committed, self._keys)
         self._wal_reader.on_checkpoint()
-        return self._wal_reader.size
+        return self._wal_reader.used_wal_bytes
 
-    def check(self, actor: str, region: str) -> FileCheck:
+    def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
         """Check the integrity of the whole database file in one read transaction."""
-        return check_file(self.engine, actor, region, self._entry_writer.tail)
+        return check_database_file(self.engine, actor, region, self._entry_writer.last_chunk_position)
 
     def release_memory(self) -> None:
         """Free the caches and descriptors that an idle database does not need."""
@@ -279,14 +289,14 @@ class PrimaryFile:
         if pages >= 0:
             os.close(pages)
 
-    def stored_result(self, query: Query) -> JobResult | None:
+    def find_stored_result(self, query: Query) -> JobResult | None:
         """Return the stored result for the query's idempotency key, or None if the query must run.
 
         If the key may have been forgotten, the result has the error `KeyForgotten`.
         """
         if not query.key:
             return None
-        tail, stored, sequence = self._entry_writer.tail, self._keys.outcome(query.key), 0
+        tail, stored, sequence = self._entry_writer.last_chunk_position, self._keys.find_outcome(query.key), 0
         if stored is not None:
             return JobResult(decode_outcome(stored), tail, True)
         with contextlib.suppress(BookmarkError):
@@ -294,11 +304,11 @@ class PrimaryFile:
             sequence = since.sequence if since.history == tail.history else 0
         if self._keys.may_have_evicted_since(sequence):
             return self.build_result(
-                Execution([], False, KeyForgotten(f"the database with id {query.database}")), tail
+                ExecutionResult([], False, KeyForgotten(f"the database with id {query.database}")), tail
             )
         return None
 
-    def _encode_outcomes(self, executions: Sequence[Execution]) -> bytes:
+    def _encode_outcomes(self, executions: Sequence[ExecutionResult]) -> bytes:
         """Remember the running queries' results under their idempotency keys, and encode them for the next log entry.
 
         The entries of a script store no results.
@@ -308,20 +318,20 @@ class PrimaryFile:
             for query, execution in zip(self._running_queries, executions, strict=bool(executions))
             if query.key and (execution.wrote or query.repeated)
         ]
-        self._keys.remember(self._entry_writer.tail.sequence + 1, notes)
-        return encode_outcomes(notes)
+        self._keys.add_outcomes(self._entry_writer.last_chunk_position.sequence + 1, notes)
+        return encode_keyed_outcomes(notes)
 
-    def _log_commit(self, frames: int, executions: Sequence[Execution]) -> None:
-        commit = self._wal_reader.commit(frames)
-        pages, notes = commit.pages, self._encode_outcomes(self._outcomes_to_store or executions)
+    def _log_commit(self, frames: int, executions: Sequence[ExecutionResult]) -> None:
+        commit = self._wal_reader.read_commit(frames)
+        pages, notes = commit.page_frames, self._encode_outcomes(self._outcomes_to_store or executions)
         chunks: list[NewChunk] = []
         chunk_bytes = 0
-        for one in self._entry_writer.write(
-            commit.page_size, commit.database_pages, pages, self._wal_reader.read, notes
+        for one in self._entry_writer.create_write_entry(
+            commit.page_size, commit.database_page_count, pages, self._wal_reader.read_page, notes
         ):
             chunks.append(one)
-            chunk_bytes += one.size
-            if chunk_bytes >= limits.APPEND_BYTES:
-                self._deliver(chunks)
+            chunk_bytes += one.size_bytes
+            if chunk_bytes >= limits.MAX_APPEND_MESSAGE_BYTES:
+                self._deliver_chunks(chunks)
                 chunks, chunk_bytes = [], 0
-        self._deliver(chunks)
+        self._deliver_chunks(chunks)

@@ -18,9 +18,9 @@ class ChunkHandoff:
     """
 
     def __init__(self, deliver: Callable[[Sequence[NewChunk]], None]) -> None:
-        self._deliver, self._is_closed = deliver, False
-        self._pending: deque[Sequence[NewChunk]] = deque()
-        self._put_allowed_event = machine.here.event()
+        self._deliver_chunks, self._is_closed = deliver, False
+        self._pending_chunks: deque[Sequence[NewChunk]] = deque()
+        self._put_allowed_event = machine.current_machine.new_event()
         self._put_allowed_event.set()
 
     @property
@@ -31,7 +31,7 @@ class ChunkHandoff:
     def put(self, chunks: Sequence[NewChunk]) -> None:
         """Add new chunks, from the writer's thread. Blocks while too much of the log is uncommitted."""
         if not self._is_closed:
-            self._pending.append(chunks)
+            self._pending_chunks.append(chunks)
             self._put_allowed_event.wait(limits.CONFIRM_SECONDS)
 
     def update_backpressure(self, leader: Leader | None) -> None:
@@ -42,7 +42,8 @@ class ChunkHandoff:
         if (
             leader
             and not self._is_closed
-            and leader.window.end - leader.commit_index.quorum_ordinal > limits.UNCOMMITTED_ENTRIES
+            and leader.chunk_window.end_ordinal - leader.commit_index.quorum_acked_ordinal
+            > limits.MAX_UNCOMMITTED_CHUNKS
         ):
             self._put_allowed_event.clear()
         else:
@@ -54,10 +55,10 @@ class ChunkHandoff:
         While `put` is blocked, the callback is called even if no chunk is queued.
         """
         chunks: list[NewChunk] = []
-        while self._pending:
-            chunks += self._pending.popleft()
+        while self._pending_chunks:
+            chunks += self._pending_chunks.popleft()
         if (chunks or not self._put_allowed_event.is_set()) and not self._is_closed:
-            self._deliver(chunks)
+            self._deliver_chunks(chunks)
 
     def close(self) -> None:
         """Discard all chunks from now on, because clients were told that their writes were not applied."""

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import row_bytes
 from raylite.policies import errors
 from raylite.policies.errors import (
@@ -17,7 +17,7 @@ from raylite.policies.errors import (
     Unavailable,
 )
 from raylite.policies.limits import OUTCOME_BYTES
-from raylite.policies.query import Rows, check_values
+from raylite.policies.query import Rows, check_value_types
 
 _PRIMARY_SPECIFIC_ERRORS: Final = (Corrupt, Unavailable)
 """Errors that are due to this primary and not to the query, so that another primary may still run the query."""
@@ -27,7 +27,7 @@ _EMPTY_RESULT_BYTES: Final = 64
 """The approximate encoded size of a result without rows."""
 
 
-def is_final_outcome(execution: Execution) -> bool:
+def is_final_outcome(execution: ExecutionResult) -> bool:
     """Return whether a query's result or error must be stored, so that a retry on any primary gets the same one.
 
     The outcome of a successful read need not be stored.
@@ -45,7 +45,7 @@ class _StoredWriteOutcome(msgspec.Struct, frozen=True, array_like=True):
     error: tuple[str, tuple[str | int | float, ...]] | None
 
 
-def encode_outcome(execution: Execution) -> bytes:
+def encode_outcome(execution: ExecutionResult) -> bytes:
     """Encode a write's result or error for the log. A result above `OUTCOME_BYTES` becomes `OutcomeNotKept`."""
     results, error = execution.results, execution.error
     size = sum([_EMPTY_RESULT_BYTES + sum(map(len, one.columns)) for one in results])
@@ -60,13 +60,13 @@ def encode_outcome(execution: Execution) -> bytes:
     )
 
 
-def decode_outcome(encoded: bytes) -> Execution:
+def decode_outcome(encoded: bytes) -> ExecutionResult:
     """Decode a write's result or error as the log stores it. Raises `Corrupt` if the bytes are invalid."""
     try:
         outcome = msgspec.msgpack.decode(encoded, type=_StoredWriteOutcome)
         for one in outcome.results:
-            check_values(one.rows)
-        return Execution(
+            check_value_types(one.rows)
+        return ExecutionResult(
             outcome.results, outcome.wrote, errors.decode(*outcome.error) if outcome.error else None
         )
     except (ValueError, TypeError, RecursionError) as error:

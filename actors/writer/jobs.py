@@ -11,8 +11,8 @@ from contextlib import AbstractAsyncContextManager
 from typing import ClassVar, Protocol
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.request import Request
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.scheduler.request import ScheduledRequest
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.stream.connection import Connection
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.policies.bookmark import Bookmark
@@ -37,31 +37,33 @@ class InteractiveTransaction:
     """The primary's record of a transaction whose queries a client sends one at a time.
 
     Attributes:
-        caller: The connection on which the transaction began. The transaction ends when that connection closes.
-        first: The first query, as `raylite queries` shows it.
-        job: The newest step.
-        ends_at: When the transaction times out. The clock starts when the transaction gets the writer.
+        client_connection: The connection on which the transaction began. The transaction ends when that connection
+            closes.
+        first_query: The first query, as `raylite queries` shows it.
+        latest_step_job: The newest step.
+        deadline: When the transaction times out. The clock starts when the transaction gets the writer.
         idle_deadline: When the transaction times out unless its next query has arrived.
         timeout_timer: Fires no later than the timeout of an idle transaction. It is kept between steps.
-        is_small: Whether the transaction has run only a few point statements, so that its commit is short too.
-        reason: Why the transaction ended or must end, or "".
+        has_only_few_point_statements: Whether the transaction has run only a few point statements, so that its commit
+            is short too.
+        end_reason: Why the transaction ended or must end, or "".
     """
 
     def __init__(self, name: str, caller: Connection | None, first: Query, job: WriteJob) -> None:
-        self.name, self.caller, self.first, self.job = name, caller, first, job
+        self.name, self.client_connection, self.first_query, self.latest_step_job = name, caller, first, job
         self.state = TransactionState.BUSY
-        self.ends_at = self.idle_deadline = math.inf
+        self.deadline = self.idle_deadline = math.inf
         self.timeout_timer: asyncio.TimerHandle | None = None
-        self.reason = ""
-        self.is_small = True
+        self.end_reason = ""
+        self.has_only_few_point_statements = True
 
 
-class WriteJob(Request):
+class WriteJob(ScheduledRequest):
     """A request that needs the write connection. Only `run` is called off the event loop.
 
     Attributes:
         group_kind: Jobs share a group only with jobs of the same kind, and overtake other kinds to join it.
-        needs_group: Whether the job runs in a `JobGroup` even when it is alone, so that `run` is never called.
+        must_run_in_group: Whether the job runs in a `JobGroup` even when it is alone, so that `run` is never called.
         may_join_group: Whether the job may share a SQLite transaction with other jobs.
         group_wait_deadline: Until when the job may wait for others to join its group.
         transaction: The interactive transaction of which the job is a step.
@@ -70,7 +72,7 @@ class WriteJob(Request):
     __slots__ = ("group_wait_deadline", "may_join_group", "transaction")
 
     group_kind: ClassVar[str] = "sql"
-    needs_group: ClassVar[bool] = False
+    must_run_in_group: ClassVar[bool] = False
 
     def __init__(self, query: Query, arrived: float, seconds: float, may_group: bool = False) -> None:
         super().__init__(query, arrived, seconds)
@@ -84,7 +86,7 @@ class WriteJob(Request):
         """
         raise NotImplementedError
 
-    def may_run_inline(self, file: PrimaryFile) -> bool:
+    def may_run_on_event_loop(self, file: PrimaryFile) -> bool:
         """Return whether `run` is certain to be short enough for the event loop. Not called for a hosted primary."""
         return False
 
@@ -102,7 +104,7 @@ class WriteJob(Request):
         """Return the error text for a job that timed out while its group waited for a resource."""
         raise NotImplementedError
 
-    def add_failure_details(self, failure: Failure, execution: Execution) -> Failure:
+    def add_failure_details(self, failure: Failure, execution: ExecutionResult) -> Failure:
         """Return the failure response of a job that has run. Subclasses can add details to it."""
         return failure
 
@@ -115,14 +117,14 @@ class JobGroup(abc.ABC):
     """Runs jobs in one SQLite transaction, which becomes one log entry. Only `run` is called off the event loop.
 
     Attributes:
-        finished: The jobs that have a result. The writer requeues all others, so they must have applied nothing.
+        finished_jobs: The jobs that have a result. The writer requeues all others, so they must have applied nothing.
         jobs_to_run_alone: The requeued jobs that may not join another group.
         rollback_cause: The exception that rolled back the whole group, if `run` caught one.
     """
 
     def __init__(self, jobs: Sequence[WriteJob]) -> None:
         self.jobs = jobs
-        self.finished: list[tuple[WriteJob, JobResult]] = []
+        self.finished_jobs: list[tuple[WriteJob, JobResult]] = []
         self.jobs_to_run_alone: list[WriteJob] = []
         self.rollback_cause: Exception | None = None
 
@@ -144,7 +146,7 @@ class JobGroup(abc.ABC):
         """Release the group's resources, after `run` has ended."""
 
 
-class FileJob(WriteJob):
+class InternalWriteJob(WriteJob):
     """A job that is not a client's query, such as an import. It runs alone, and its timeout starts at once.
 
     Args:
@@ -157,19 +159,19 @@ class FileJob(WriteJob):
 
 
 class JobRunner(Protocol):
-    """The interface through which a feature, such as import, runs a `FileJob` on a primary.
+    """The interface through which a feature, such as import, runs a `InternalWriteJob` on a primary.
 
-    `run` and `count_as_query_once_open` raise `NotPrimary` unless the primary is open and has the database with that
+    `run` and `track_as_query_once_open` raise `NotPrimary` unless the primary is open and has the database with that
     id.
     """
 
-    async def wait(self, seconds: float) -> None:
+    async def wait_until_open(self, seconds: float) -> None:
         """Wait for up to `seconds` while the primary is opening."""
 
-    async def run(self, database_id: str, job: FileJob) -> tuple[JobResult, Bookmark]:
+    async def run(self, database_id: str, job: InternalWriteJob) -> tuple[JobResult, Bookmark]:
         """Queue a write job. Return its result and bookmark, once every log entry that the job saw is committed."""
         ...
 
-    def count_as_query_once_open(self, database_id: str) -> AbstractAsyncContextManager[None]:
+    def track_as_query_once_open(self, database_id: str) -> AbstractAsyncContextManager[None]:
         """Wait while the primary is opening, then count the block as a query in flight, for which a drain waits."""
         ...

@@ -41,7 +41,7 @@ class QueryJob(WriteJob):
             file.engine.record_query_plan(query)
         return result
 
-    def may_run_inline(self, file: PrimaryFile) -> bool:
+    def may_run_on_event_loop(self, file: PrimaryFile) -> bool:
         """Return whether the query is short enough to run on the event loop.
 
         That holds for a point statement, and for the commit of a few point statements.
@@ -50,11 +50,11 @@ class QueryJob(WriteJob):
         """
         query, transaction = self.query, self.transaction
         if transaction is not None and query.mode is Mode.COMMIT:
-            return transaction.is_small
+            return transaction.has_only_few_point_statements
         is_point = file.engine.is_point_query(query)
         self._should_record_plan = not is_point
-        if transaction is not None and not (is_point and query.step < limits.GROUP_COMMIT_QUERIES):
-            transaction.is_small = False
+        if transaction is not None and not (is_point and query.step < limits.MAX_GROUP_COMMIT_QUERIES):
+            transaction.has_only_few_point_statements = False
         return is_point
 
     def create_group(
@@ -77,11 +77,13 @@ class QueryGroup(JobGroup):
     def run(self) -> None:
         """Commit all queries or none."""
         try:
-            results = self._file.commit_group([job.query for job in self.jobs], limits.SLOW_SECONDS)
+            results = self._file.commit_group(
+                [job.query for job in self.jobs], limits.SLOW_QUERY_THRESHOLD_SECONDS
+            )
         except GroupRolledBack as error:
             self.rollback_cause = error
             self.jobs_to_run_alone = [
-                job for job in self.jobs if error.query is None or error.query is job.query
+                job for job in self.jobs if error.failed_query is None or error.failed_query is job.query
             ]
         else:
-            self.finished = [*zip(self.jobs, results, strict=True)]
+            self.finished_jobs = [*zip(self.jobs, results, strict=True)]

@@ -28,21 +28,21 @@ class TransactionManager:
     """
 
     def __init__(self, name: str, writer: Writer, idleness: IdleTimer, config: Config) -> None:
-        self._name, self._writer, self._idle_timer, self._config = name, writer, idleness, config
-        self._open: dict[str, InteractiveTransaction] = {}
-        self._ended: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
+        self._database_name, self._writer, self._idle_timer, self._config = name, writer, idleness, config
+        self._open_transactions: dict[str, InteractiveTransaction] = {}
+        self._end_reasons_by_id: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
         self._watched_connections: set[Connection] = set()
 
-    def attach_step(self, job: WriteJob, caller: Connection | None) -> None:
+    def attach_job_to_transaction(self, job: WriteJob, caller: Connection | None) -> None:
         """Register the job as the next step of its transaction. Raises `TransactionLost` if the step cannot run.
 
         A retried COMMIT stays unattached. It runs outside any transaction, where its idempotency key gives its outcome.
         """
         query = job.query
         name = query.transaction.hex()
-        transaction = self._open.get(name)
+        transaction = self._open_transactions.get(name)
         is_idle = transaction is not None and transaction.state is TransactionState.IDLE
-        last_step = transaction.job.query.step if transaction else 0
+        last_step = transaction.latest_step_job.query.step if transaction else 0
         if query.mode is Mode.COMMIT:
             if not is_idle or query.step < last_step:
                 return
@@ -51,114 +51,120 @@ class TransactionManager:
         if query.mode is Mode.ROLLBACK and not is_idle:
             if transaction is not None:
                 self._abort(transaction, _ROLLED_BACK_REASON)
-            elif name not in self._ended:  # the first query may still be in flight
-                self._ended.put(name, _ROLLED_BACK_REASON)
-            raise self.lost(query)
+            elif name not in self._end_reasons_by_id:  # the first query may still be in flight
+                self._end_reasons_by_id.put(name, _ROLLED_BACK_REASON)
+            raise self.build_transaction_lost_error(query)
         if transaction is None:
-            if query.step or name in self._ended:
-                raise self.lost(query)
+            if query.step or name in self._end_reasons_by_id:
+                raise self.build_transaction_lost_error(query)
             job.transaction = self._begin(name, job, caller)
             return
         if not is_idle or (query.step <= last_step and query.mode is not Mode.COMMIT):
             raise TransactionLost(
-                self._name, "the primary received a query of this transaction twice or out of order"
+                self._database_name, "the primary received a query of this transaction twice or out of order"
             )
-        transaction.state, transaction.job = TransactionState.BUSY, job
+        transaction.state, transaction.latest_step_job = TransactionState.BUSY, job
         job.transaction = transaction
 
     def on_step_ended(self, transaction: InteractiveTransaction, error: Error | None) -> None:
         """Start the idle timeout for the client's next query, or close the transaction if the step ended it."""
         if transaction.state is TransactionState.ENDED:
             return
-        if transaction.reason or self._writer.open_transaction is not transaction:
+        if transaction.end_reason or self._writer.open_transaction is not transaction:
             reason = f"a statement failed: {error.summary}" if error else "the transaction is no longer open"
-            self._close(transaction, reason)
+            self._close_transaction(transaction, reason)
             return
         transaction.state = TransactionState.IDLE
         transaction.idle_deadline = min(
-            transaction.ends_at, boottime() + self._config.transaction_idle_seconds
+            transaction.deadline, boottime() + self._config.transaction_idle_seconds
         )
         if transaction.timeout_timer is None:
-            self._set_timer(transaction)
+            self._set_timeout_timer(transaction)
 
     def keep_alive(self, transaction: InteractiveTransaction) -> None:
         """Restart the idle timeout, because the client is reading a cursor of the transaction."""
         if transaction.state is TransactionState.IDLE:
             transaction.idle_deadline = min(
-                transaction.ends_at, boottime() + self._config.transaction_idle_seconds
+                transaction.deadline, boottime() + self._config.transaction_idle_seconds
             )
 
-    def lost(self, query: Query) -> TransactionLost:
+    def build_transaction_lost_error(self, query: Query) -> TransactionLost:
         """Return the error for a query whose transaction is not open."""
         name = query.transaction.hex()
-        transaction = self._open.get(name)
+        transaction = self._open_transactions.get(name)
         return TransactionLost(
-            self._name, (transaction.reason if transaction else self._ended.get(name)) or _NOT_OPEN_REASON
+            self._database_name,
+            (transaction.end_reason if transaction else self._end_reasons_by_id.get(name))
+            or _NOT_OPEN_REASON,
         )
 
     @property
-    def idle(self) -> list[tuple[Query, float]]:
+    def idle_transactions(self) -> list[tuple[Query, float]]:
         """The first query and the start time of each transaction that waits for its client."""
         return [
-            (one.first, one.ends_at - self._config.transaction_seconds)
-            for one in self._open.values()
+            (one.first_query, one.deadline - self._config.transaction_seconds)
+            for one in self._open_transactions.values()
             if one.state is TransactionState.IDLE
         ]
 
     def cancel(self, number: int) -> None:
         """Roll back the transaction whose first query had this number."""
-        for transaction in [one for one in self._open.values() if one.first.number == number]:
+        for transaction in [
+            one for one in self._open_transactions.values() if one.first_query.number == number
+        ]:
             self._abort(transaction, "the transaction was cancelled")
 
     def stop(self) -> None:
         """Abort all open transactions, because the primary is stopping."""
-        for transaction in [*self._open.values()]:
+        for transaction in [*self._open_transactions.values()]:
             self._abort(transaction, "the primary stopped")
 
     def _begin(self, name: str, job: WriteJob, caller: Connection | None) -> InteractiveTransaction:
         statements = job.query.statements
         sql = f"(idle in a transaction that began with) {statements[0].sql if statements else ''}"
         first = msgspec.structs.replace(job.query, statements=(Statement(sql),))
-        transaction = self._open[name] = InteractiveTransaction(name, caller, first, job)
-        self._idle_timer.add(1)
+        transaction = self._open_transactions[name] = InteractiveTransaction(name, caller, first, job)
+        self._idle_timer.add_operations(1)
         if caller is not None and caller not in self._watched_connections:
             self._watched_connections.add(caller)
-            caller.on_closed(lambda _: self._disconnected(caller))
+            caller.on_closed(lambda _: self._on_client_disconnected(caller))
         return transaction
 
-    def _set_timer(self, transaction: InteractiveTransaction) -> None:
+    def _set_timeout_timer(self, transaction: InteractiveTransaction) -> None:
         seconds = max(0.0, transaction.idle_deadline - boottime())
         transaction.timeout_timer = asyncio.get_running_loop().call_later(
-            seconds, self._time_out, transaction, transaction.idle_deadline
+            seconds, self._on_timeout, transaction, transaction.idle_deadline
         )
 
-    def _time_out(self, transaction: InteractiveTransaction, due: float) -> None:
+    def _on_timeout(self, transaction: InteractiveTransaction, due: float) -> None:
         transaction.timeout_timer = None
         if transaction.state is not TransactionState.IDLE:  # the end of the step sets the next timer
             return
         if transaction.idle_deadline > due:
-            self._set_timer(transaction)
+            self._set_timeout_timer(transaction)
             return
         reason = f"the transaction reached the time limit of {self._config.transaction_seconds:g} s"
-        if due < transaction.ends_at:
+        if due < transaction.deadline:
             reason = f"the transaction was idle for {self._config.transaction_idle_seconds:g} s"
         self._abort(transaction, reason)
 
-    def _disconnected(self, caller: Connection) -> None:
+    def _on_client_disconnected(self, caller: Connection) -> None:
         self._watched_connections.discard(caller)
-        for transaction in [one for one in self._open.values() if one.caller is caller]:
+        for transaction in [
+            one for one in self._open_transactions.values() if one.client_connection is caller
+        ]:
             self._abort(transaction, "the client's connection to the primary was closed")
 
     def _abort(self, transaction: InteractiveTransaction, reason: str) -> None:
-        transaction.reason = transaction.reason or reason
-        self._writer.abort(transaction)
+        transaction.end_reason = transaction.end_reason or reason
+        self._writer.abort_transaction(transaction)
         if transaction.state is TransactionState.IDLE:
-            self._close(transaction, reason)
+            self._close_transaction(transaction, reason)
 
-    def _close(self, transaction: InteractiveTransaction, reason: str) -> None:
+    def _close_transaction(self, transaction: InteractiveTransaction, reason: str) -> None:
         if transaction.timeout_timer is not None:
             transaction.timeout_timer.cancel()
-        transaction.state, transaction.reason = TransactionState.ENDED, transaction.reason or reason
-        del self._open[transaction.name]
-        self._ended.put(transaction.name, transaction.reason)
-        self._idle_timer.add(-1)
+        transaction.state, transaction.end_reason = TransactionState.ENDED, transaction.end_reason or reason
+        del self._open_transactions[transaction.name]
+        self._end_reasons_by_id.put(transaction.name, transaction.end_reason)
+        self._idle_timer.add_operations(-1)

@@ -16,9 +16,9 @@ import msgspec
 
 from raylite.actors.storage.wal_format import (
     FRAME_BYTES,
-    FRAME_HEADER,
     FRAME_HEADER_BYTES,
-    FRAMES_PER_BATCH,
+    FRAME_HEADER_STRUCT,
+    FRAMES_PER_IO_BATCH,
     HEADER_BYTES,
     PAGE_SIZE,
     WalHeader,
@@ -31,28 +31,28 @@ class WalCommit(msgspec.Struct, frozen=True):
     """One committed transaction in the WAL.
 
     Attributes:
-        database_pages: The size of the database after the transaction.
-        pages: The number of each changed page and the frame of its last version, sorted by page number.
-        generation: The WAL's salts. The frames stay valid until the salts change.
+        database_page_count: The size of the database after the transaction.
+        page_frames: The number of each changed page and the frame of its last version, sorted by page number.
+        wal_salts: The WAL's salts. The frames stay valid until the salts change.
     """
 
     page_size: int
-    database_pages: int
-    pages: list[tuple[int, int]]
-    generation: bytes
+    database_page_count: int
+    page_frames: list[tuple[int, int]]
+    wal_salts: bytes
 
 
 class _RecentFrames(msgspec.Struct, frozen=True):
-    """A cache of the raw WAL frames from number `first` on."""
+    """A cache of the raw WAL frames from number `first_frame_number` on."""
 
-    first: int
+    first_frame_number: int
     data: bytes
 
 
 class WalReader:
     """Reads the commits in a `-wal` file that one connection writes.
 
-    `commit` belongs to that connection's thread. Any thread may call `read`.
+    `read_commit` belongs to that connection's thread. Any thread may call `read_page`.
     """
 
     def __init__(self, path: Path) -> None:
@@ -61,27 +61,27 @@ class WalReader:
         self._fd = -1
         self._header_bytes: bytes = b""
         self._header = WalHeader("little", 0, b"")
-        self._committed_frame_count, self._end = 0, HEADER_BYTES
-        self._first_page_frame = 0
+        self._committed_frame_count, self._committed_end_offset = 0, HEADER_BYTES
+        self._page_one_frame_number = 0
         self._recent_frames = _RecentFrames(1, b"")
-        self.size = 0
+        self.used_wal_bytes = 0
 
     @property
-    def generation(self) -> bytes:
+    def wal_salts(self) -> bytes:
         """The WAL's salts. When they change, frame numbers restart and the earlier frames are gone."""
         return self._header.salts
 
-    def commit(self, frames: int) -> WalCommit:
+    def read_commit(self, frames: int) -> WalCommit:
         """Return the transaction that has just committed. `frames` is the count that the WAL hook reported.
 
-        Only page numbers are kept in memory, and `read` loads the pages again. Raises `Corrupt` if the frames are not
-        one transaction of this WAL. The reader is then unusable.
+        Only page numbers are kept in memory, and `read_page` loads the pages again. Raises `Corrupt` if the frames are
+        not one transaction of this WAL. The reader is then unusable.
         """
         self._load_header()
         latest: dict[int, int] = {}
-        database_pages, end = 0, self._end
-        for first in range(self._committed_frame_count + 1, frames + 1, FRAMES_PER_BATCH):
-            count = min(FRAMES_PER_BATCH, frames + 1 - first)
+        database_pages, end = 0, self._committed_end_offset
+        for first in range(self._committed_frame_count + 1, frames + 1, FRAMES_PER_IO_BATCH):
+            count = min(FRAMES_PER_IO_BATCH, frames + 1 - first)
             data = os.pread(self._fd, count * FRAME_BYTES, end)
             if len(data) != count * FRAME_BYTES:
                 raise Corrupt(
@@ -91,7 +91,7 @@ class WalReader:
             self._recent_frames = _RecentFrames(first, data)
             for frame in range(first, first + count):
                 ends_before = database_pages
-                page, database_pages, salts, *_ = FRAME_HEADER.unpack_from(
+                page, database_pages, salts, *_ = FRAME_HEADER_STRUCT.unpack_from(
                     data, (frame - first) * FRAME_BYTES
                 )
                 if salts != self._header.salts or ends_before or not page:
@@ -109,18 +109,18 @@ class WalReader:
                 f"(the previous commit is at frame {self._committed_frame_count})",
             )
         self._committed_frame_count = frames
-        self._first_page_frame = latest.get(1, self._first_page_frame)
-        self.size = self._end = end
+        self._page_one_frame_number = latest.get(1, self._page_one_frame_number)
+        self.used_wal_bytes = self._committed_end_offset = end
         pages = sorted((page, frame) for page, frame in latest.items() if page <= database_pages)
         return WalCommit(PAGE_SIZE, database_pages, pages, self._header.salts)
 
-    def read(self, frame: int) -> bytes:
+    def read_page(self, frame: int) -> bytes:
         """Return the page in a frame. Once the WAL's generation has changed, this can be an unrelated page.
 
         Raises `Corrupt` if the file is too short, and `OSError` after `close`.
         """
         recent = self._recent_frames
-        offset = (frame - recent.first) * FRAME_BYTES + FRAME_HEADER_BYTES
+        offset = (frame - recent.first_frame_number) * FRAME_BYTES + FRAME_HEADER_BYTES
         if 0 <= offset < len(recent.data):
             return recent.data[offset : offset + PAGE_SIZE]
         page = os.pread(self._fd, PAGE_SIZE, frame_offset(frame) + FRAME_HEADER_BYTES)
@@ -135,16 +135,19 @@ class WalReader:
 
         Call this on the write connection's thread.
         """
-        if self._first_page_frame and os.pread(self._fd, HEADER_BYTES, 0) == self._header_bytes:
-            return self.read(self._first_page_frame)
+        if self._page_one_frame_number and os.pread(self._fd, HEADER_BYTES, 0) == self._header_bytes:
+            return self.read_page(self._page_one_frame_number)
         return None
 
     def on_checkpoint(self) -> None:
-        """Reset `size` to 0 after a complete checkpoint. The next commit sets it to that commit's end offset."""
-        self.size = 0
+        """Reset `used_wal_bytes` to 0 after a complete checkpoint.
+
+        The next commit sets it to that commit's end offset.
+        """
+        self.used_wal_bytes = 0
 
     def release_memory(self) -> None:
-        """Drop the cached frames. The descriptor stays open, because other threads may call `read` at any time."""
+        """Drop the cached frames. The descriptor stays open, because other threads may call `read_page` at any time."""
         self._recent_frames = _RecentFrames(1, b"")
 
     def close(self) -> None:
@@ -161,5 +164,5 @@ class WalReader:
         if raw != self._header_bytes:
             self._header = WalHeader.decode(raw)
             self._header_bytes, self._recent_frames = raw, _RecentFrames(1, b"")
-            self._committed_frame_count, self._end = 0, HEADER_BYTES
-            self._first_page_frame = 0
+            self._committed_frame_count, self._committed_end_offset = 0, HEADER_BYTES
+            self._page_one_frame_number = 0

@@ -15,16 +15,16 @@ from itertools import islice, takewhile
 from typing import Any, Final, Protocol, TypeVar
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.job import Job, wait_until
+from raylite.actors.scheduler.job import ThreadJob, wait_until
 from raylite.actors.scheduler.request import (
     SEE_QUERIES_ADVICE,
-    Request,
+    RequestEvent,
     RequestQueue,
     RequestState,
-    Transition,
+    ScheduledRequest,
 )
-from raylite.actors.scheduler.watchdog import check_overrun
-from raylite.actors.scheduler.workers import DatabaseWorkers, resolve
+from raylite.actors.scheduler.watchdog import interrupt_overdue_statement
+from raylite.actors.scheduler.workers import DatabaseWorkers, resolve_future_from_job
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.handoff import ChunkHandoff
 from raylite.actors.writer.jobs import InteractiveTransaction, JobGroup, WriteJob
@@ -50,7 +50,7 @@ class WriterEvent(enum.IntEnum):
 
     START = enum.auto()
     END = enum.auto()
-    HOLD = enum.auto()
+    END_IN_TRANSACTION = enum.auto()
     CLOSE = enum.auto()
 
 
@@ -58,9 +58,9 @@ WRITER_TRANSITIONS: Final = {
     (WriterState.IDLE, WriterEvent.START): WriterState.EXECUTING,
     (WriterState.IN_TRANSACTION, WriterEvent.START): WriterState.EXECUTING,
     (WriterState.EXECUTING, WriterEvent.END): WriterState.IDLE,
-    (WriterState.EXECUTING, WriterEvent.HOLD): WriterState.IN_TRANSACTION,
+    (WriterState.EXECUTING, WriterEvent.END_IN_TRANSACTION): WriterState.IN_TRANSACTION,
     (WriterState.CLOSED, WriterEvent.END): WriterState.CLOSED,
-    (WriterState.CLOSED, WriterEvent.HOLD): WriterState.CLOSED,
+    (WriterState.CLOSED, WriterEvent.END_IN_TRANSACTION): WriterState.CLOSED,
     **{(state, WriterEvent.CLOSE): WriterState.CLOSED for state in WriterState},
 }
 
@@ -71,23 +71,23 @@ class WriterOwner(Protocol):
     def on_write_finished(self, job: WriteJob, result: JobResult) -> None:
         """Respond to a job that has run, once its log entry has a quorum."""
 
-    def fail(self, request: Request, error: Error) -> None:
+    def fail_request(self, request: ScheduledRequest, error: Error) -> None:
         """Respond to the request with an error."""
 
     def is_awaiting_quorum(self) -> bool:
         """Return whether log entries are waiting for a quorum."""
         ...
 
-    def refusal(self) -> Error | None:
+    def write_rejection_error(self) -> Error | None:
         """Return the error that rejects writes now, for example because the followers' disks are full, or None."""
 
-    def wal_limit_rejection(self) -> Error | None:
+    def wal_limit_error(self) -> Error | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
 
     def report_corruption(self, error: Exception) -> None:
         """End the primary, because the file no longer matches the log."""
 
-    def stuck(self, error: Error) -> None:
+    def on_statement_stuck(self, error: Error) -> None:
         """End the primary, because a statement cannot be stopped."""
 
     def crash(self, error: BaseException) -> None:
@@ -122,7 +122,7 @@ class Writer:
         owner: WriterOwner,
         transaction_seconds: float,
     ) -> None:
-        self._name, self._file, self._workers, self._owner = name, file, workers, owner
+        self._database_name, self._file, self._workers, self._owner = name, file, workers, owner
         self._chunk_handoff, self._transaction_seconds = handoff, transaction_seconds
         self._loop = asyncio.get_running_loop()
         self.state = WriterState.IDLE
@@ -130,39 +130,43 @@ class Writer:
         self.has_lost_commit = False
         self._queue = RequestQueue[WriteJob](self._on_queue_timeout)
         self._priority_queue = RequestQueue[WriteJob](self._on_queue_timeout)
-        self._paused = RequestQueue[WriteJob](self._on_checkpoint_wait_timeout)
+        self._awaiting_checkpoint_queue = RequestQueue[WriteJob](self._on_checkpoint_wait_timeout)
         self._awaiting_resource_queue = RequestQueue[WriteJob](self._on_resource_wait_timeout)
         self._running_group: JobGroup | None = None
         self._maintenance_queue: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
-        self._running: Sequence[WriteJob] | None = None
+        self._running_jobs: Sequence[WriteJob] | None = None
         self._group_wait_timer: asyncio.TimerHandle | None = None
         self._is_scheduling = False
-        file.memory, self._allows_inline_jobs = workers.resources.memory, workers.resources.allows_inline
+        file.memory_budget, self._allows_jobs_on_event_loop = (
+            workers.resources.memory_budget,
+            workers.resources.allows_sql_on_event_loop,
+        )
         workers.add_idle_callback(self._release_memory)
         workers.record_activity()
 
     @property
     def is_executing(self) -> bool:
         """Whether a worker thread is using the connection."""
-        return self._running is not None
+        return self._running_jobs is not None
 
     def submit(self, job: WriteJob) -> None:
         """Queue a job. The `WriterOwner` gets its result or error, possibly before this method returns."""
         query, limit = job.query, limits.WAITING_QUERIES
         if self.state is WriterState.CLOSED:
-            self._owner.fail(job, self._closed_error())
+            self._owner.fail_request(job, self._closed_error())
         elif query.mode is Mode.SETTLE or (
             self.open_transaction is not None and job.transaction is self.open_transaction
         ):
             self._priority_queue.push(job)
-            self._schedule()
+            self._start_queued_jobs()
         elif (
-            len(self._queue) + len(self._paused) + len(self._awaiting_resource_queue) >= limit
+            len(self._queue) + len(self._awaiting_checkpoint_queue) + len(self._awaiting_resource_queue)
+            >= limit
             and not query.repeated
         ):
             # A retry is exempt, because only the writer can tell its client the outcome of the write.
-            what = f"the write queue of database {self._name!r} is full ({limit:,} writes)"
-            self._owner.fail(job, Overloaded(what, limit, SEE_QUERIES_ADVICE))
+            what = f"the write queue of database {self._database_name!r} is full ({limit:,} writes)"
+            self._owner.fail_request(job, Overloaded(what, limit, SEE_QUERIES_ADVICE))
         elif job.may_join_group:
             job.group_wait_deadline = boottime() + limits.GROUP_COMMIT_WAIT_SECONDS
             self._queue.push(job)
@@ -170,12 +174,16 @@ class Writer:
                 self.schedule_soon()
         else:
             self._queue.push(job)
-            self._schedule()
+            self._start_queued_jobs()
 
     def reject_if_queued(self, job: WriteJob, error: Error) -> None:
         """Reject a job if it is still queued."""
-        if self._queue.remove(job) or self._priority_queue.remove(job) or self._paused.remove(job):
-            self._owner.fail(job, error)
+        if (
+            self._queue.remove(job)
+            or self._priority_queue.remove(job)
+            or self._awaiting_checkpoint_queue.remove(job)
+        ):
+            self._owner.fail_request(job, error)
             self.schedule_soon()
 
     def run_maintenance(self, function: Callable[[], T]) -> asyncio.Future[T]:
@@ -188,39 +196,44 @@ class Writer:
             future.set_exception(self._closed_error())
         else:
             self._maintenance_queue.append((function, future))
-            self._loop.call_soon(self._schedule)
+            self._loop.call_soon(self._start_queued_jobs)
         return future
 
-    def abort(self, transaction: InteractiveTransaction) -> None:
+    def abort_transaction(self, transaction: InteractiveTransaction) -> None:
         """Interrupt or reject the current query of a transaction, which the writer then rolls back.
 
         The transaction's `reason` must be set first.
         """
-        job = transaction.job
-        self.reject_if_queued(job, TransactionLost(self._name, transaction.reason))
+        job = transaction.latest_step_job
+        self.reject_if_queued(job, TransactionLost(self._database_name, transaction.end_reason))
         if job.state is RequestState.RUNNING and job.query.mode is not Mode.COMMIT:
             self._file.engine.interrupt()
-        self._loop.call_soon(self._schedule)
+        self._loop.call_soon(self._start_queued_jobs)
 
-    def resume(self) -> None:
+    def resume_after_checkpoint(self) -> None:
         """Requeue the writes that waited for a checkpoint, ahead of newer jobs."""
-        for job in reversed(self._paused.drain()):
+        for job in reversed(self._awaiting_checkpoint_queue.drain()):
             self._queue.push(job, front=True)
         self.schedule_soon()
 
     def schedule_soon(self) -> None:
         """Try to start the next queued job, once the event loop has handled its current events."""
         if self._queue:
-            self._loop.call_soon(self._schedule)
+            self._loop.call_soon(self._start_queued_jobs)
 
     def stop(self) -> None:
         """Reject everything that is queued, and interrupt a running group. A job that runs alone continues."""
-        self._apply(WriterEvent.CLOSE)
+        self._apply_event(WriterEvent.CLOSE)
         if self._group_wait_timer is not None:
             self._group_wait_timer.cancel()
-        for queue in (self._priority_queue, self._paused, self._awaiting_resource_queue, self._queue):
+        for queue in (
+            self._priority_queue,
+            self._awaiting_checkpoint_queue,
+            self._awaiting_resource_queue,
+            self._queue,
+        ):
             for job in queue.drain():
-                self._owner.fail(job, self._closed_error())
+                self._owner.fail_request(job, self._closed_error())
         if self._running_group is not None:
             self._running_group.interrupt()
         while self._maintenance_queue:
@@ -228,13 +241,13 @@ class Writer:
             if not future.done():
                 future.set_exception(self._closed_error())
 
-    async def join(self) -> None:
+    async def interrupt_and_wait(self) -> None:
         """Interrupt a running job and wait for it to end. The `WriterOwner` is told if the job cannot be stopped."""
 
         def has_ended() -> bool:
-            if self._running:  # maintenance is never interrupted
+            if self._running_jobs:  # maintenance is never interrupted
                 self._file.engine.interrupt()
-            return self._running is None
+            return self._running_jobs is None
 
         await wait_until(has_ended)
 
@@ -244,7 +257,7 @@ class Writer:
 
     # Choosing the next job
 
-    def _schedule(self) -> None:
+    def _start_queued_jobs(self) -> None:
         if self._is_scheduling:
             return
         self._is_scheduling = True
@@ -261,32 +274,32 @@ class Writer:
             self._priority_queue.remove(job)
             self._start_single_job(job, None)
         elif self.open_transaction is not None:
-            if not self.open_transaction.reason:
+            if not self.open_transaction.end_reason:
                 return False
-            self._start((), self._file.engine.roll_back, self._on_rollback_ended)
+            self._start_work((), self._file.engine.roll_back, self._on_rollback_ended)
         elif self._maintenance_queue:
             function, future = self._maintenance_queue.popleft()
             if not future.cancelled():
-                self._start((), function, partial(resolve, future))
+                self._start_work((), function, partial(resolve_future_from_job, future))
         elif (job := self._queue.first()) is not None:
-            return self._start_queued(job)
+            return self._start_head_of_queue(job)
         else:
             return False
         return True
 
-    def _start_queued(self, head: WriteJob) -> bool:
-        now, wal_refusal = boottime(), self._owner.wal_limit_rejection()
+    def _start_head_of_queue(self, head: WriteJob) -> bool:
+        now, wal_refusal = boottime(), self._owner.wal_limit_error()
         if now >= head.deadline:  # the queue's timer is late
             self._queue.remove(head)
             self._on_queue_timeout(head)
             return True
-        if wal_refusal is not None and (head.transaction is not None or head.needs_group):
+        if wal_refusal is not None and (head.transaction is not None or head.must_run_in_group):
             # A transaction or a group cannot pause once it has begun.
             self._queue.remove(head)
-            self._paused.push(head)
+            self._awaiting_checkpoint_queue.push(head)
             return True
         group = [head]
-        if head.may_join_group and wal_refusal is None and self._owner.refusal() is None:
+        if head.may_join_group and wal_refusal is None and self._owner.write_rejection_error() is None:
             if now < head.group_wait_deadline and self._owner.is_awaiting_quorum():
                 if self._group_wait_timer is None:
                     self._group_wait_timer = self._loop.call_later(
@@ -295,7 +308,7 @@ class Writer:
                 return False
             kind = head.group_kind
             candidates = [
-                one for one in islice(self._queue, limits.GROUP_COMMIT_QUERIES) if one.group_kind == kind
+                one for one in islice(self._queue, limits.MAX_GROUP_COMMIT_QUERIES) if one.group_kind == kind
             ]
             group = [*takewhile(lambda one: one.may_join_group and now < one.deadline, candidates)]
         if self._group_wait_timer is not None:
@@ -303,7 +316,7 @@ class Writer:
             self._group_wait_timer = None
         for job in group:
             self._queue.remove(job)
-        if len(group) > 1 or head.needs_group:
+        if len(group) > 1 or head.must_run_in_group:
             self._start_group(group)
         else:
             self._start_single_job(head, wal_refusal)
@@ -311,100 +324,102 @@ class Writer:
 
     def _end_group_wait(self, head: WriteJob) -> None:
         self._group_wait_timer, head.group_wait_deadline = None, 0.0
-        self._schedule()
+        self._start_queued_jobs()
 
     # Running a job
 
     def _start_single_job(self, job: WriteJob, wal_refusal: Error | None) -> None:
         file, deadline = self._file, job.deadline
-        refusal = self._owner.refusal() or wal_refusal
+        refusal = self._owner.write_rejection_error() or wal_refusal
         if (transaction := job.transaction) is not None:
             self.open_transaction = transaction
-            transaction.ends_at = min(transaction.ends_at, boottime() + self._transaction_seconds)
-            deadline = min(deadline, transaction.ends_at)
+            transaction.deadline = min(transaction.deadline, boottime() + self._transaction_seconds)
+            deadline = min(deadline, transaction.deadline)
 
         def run() -> JobResult:
-            # `abort` may have interrupted the engine before the statement began.
-            if transaction is not None and transaction.reason:
-                return file.skip(TransactionLost(self._name, transaction.reason))
+            # `abort_transaction` may have interrupted the engine before the statement began.
+            if transaction is not None and transaction.end_reason:
+                return file.build_skipped_result(TransactionLost(self._database_name, transaction.end_reason))
             return job.run(file, deadline - boottime(), refusal)
 
-        is_short = self._allows_inline_jobs and job.may_run_inline(file)
+        is_short = self._allows_jobs_on_event_loop and job.may_run_on_event_loop(file)
         inline = is_short and self._workers.may_block_loop and not self._chunk_handoff.would_block
-        self._start((job,), run, partial(self._on_job_ended, job, wal_refusal), inline=inline)
+        self._start_work((job,), run, partial(self._on_job_ended, job, wal_refusal), inline=inline)
 
     def _start_group(self, jobs: Sequence[WriteJob]) -> None:
         group = self._running_group = jobs[0].create_group(
-            jobs, self._file, self._owner.refusal(), self._on_resource_ready
+            jobs, self._file, self._owner.write_rejection_error(), self._on_resource_ready
         )
         if group is None:
             for job in jobs:
                 self._awaiting_resource_queue.push(job)
         else:
-            self._start(jobs, group.run, partial(self._on_group_ended, group))
+            self._start_work(jobs, group.run, partial(self._on_group_ended, group))
 
     def _on_resource_ready(self, error: Error | None) -> None:
         waiting = self._awaiting_resource_queue.drain()
         if error is not None:
             for job in waiting:
-                self._owner.fail(job, error)
+                self._owner.fail_request(job, error)
             return
         for job in reversed(waiting):
             self._queue.push(job, front=True)
-        self._schedule()
+        self._start_queued_jobs()
 
-    def _start(
+    def _start_work(
         self,
         jobs: Sequence[WriteJob],
         function: Callable[[], T],
-        ended: Callable[[Job[T]], None],
+        ended: Callable[[ThreadJob[T]], None],
         *,
         inline: bool = False,
     ) -> None:
-        def done(work: Job[T]) -> None:
-            self._running = None
+        def done(work: ThreadJob[T]) -> None:
+            self._running_jobs = None
             self._chunk_handoff.flush()  # new log entries reach the core before the responses that wait for them
             if not self._file.engine.in_transaction:
                 self.open_transaction = None
-            self._apply(WriterEvent.END if self.open_transaction is None else WriterEvent.HOLD)
+            self._apply_event(
+                WriterEvent.END if self.open_transaction is None else WriterEvent.END_IN_TRANSACTION
+            )
             ended(work)
-            self._schedule()
+            self._start_queued_jobs()
 
-        self._apply(WriterEvent.START)
-        self._running = jobs
+        self._apply_event(WriterEvent.START)
+        self._running_jobs = jobs
         for job in jobs:
-            job.apply(Transition.START)
+            job.apply_event(RequestEvent.START)
         if inline:
-            self._workers.run_inline(function, done)
+            self._workers.run_on_event_loop(function, done)
         else:
-            self._workers.start(function, done, self._watch, wait=True)
+            self._workers.start_job(function, done, self._check_running_job, wait=True)
 
-    def _on_job_ended(self, job: WriteJob, wal_refusal: Error | None, work: Job[JobResult]) -> None:
+    def _on_job_ended(self, job: WriteJob, wal_refusal: Error | None, work: ThreadJob[JobResult]) -> None:
         try:
             result = work.result()
-        except Exception as error:  # noqa: BLE001 - `_check_error` raises what is not a raylite error
-            self._owner.fail(job, self._check_error(error))
+        except Exception as error:  # noqa: BLE001 - `_handle_job_error` raises what is not a raylite error
+            self._owner.fail_request(job, self._handle_job_error(error))
             return
         if wal_refusal is None or result.execution.error is not wal_refusal:
             self._owner.on_write_finished(job, result)
         elif self._requeue(job):
-            self._paused.push(job)
+            self._awaiting_checkpoint_queue.push(job)
 
-    def _on_group_ended(self, group: JobGroup, work: Job[None]) -> None:
+    def _on_group_ended(self, group: JobGroup, work: ThreadJob[None]) -> None:
         self._running_group = None
         group.close()
         try:
             work.result()
         except Exception as error:  # noqa: BLE001 - as in `_on_job_ended`
-            cause = self._check_error(error)
+            cause = self._handle_job_error(error)
             for job in group.jobs:
-                self._owner.fail(job, OutcomeUnknown(self._name, cause.summary))
+                self._owner.fail_request(job, OutcomeUnknown(self._database_name, cause.summary))
             return
         if group.rollback_cause is not None:
             self._stop_if_commit_lost(group.rollback_cause)
-        for job, result in group.finished:
+        for job, result in group.finished_jobs:
             self._owner.on_write_finished(job, result)
-        if len(group.finished) < len(group.jobs):
+        if len(group.finished_jobs) < len(group.jobs):
             for job in group.jobs_to_run_alone:
                 job.may_join_group = False
             self._requeue_at_front([job for job in reversed(group.jobs) if job.state is RequestState.RUNNING])
@@ -416,14 +431,14 @@ class Writer:
                 self._queue.push(job, front=True)
 
     def _requeue(self, job: WriteJob) -> bool:
-        if job.is_final:
+        if job.is_finished:
             return False
-        job.apply(Transition.REQUEUE)
+        job.apply_event(RequestEvent.REQUEUE)
         if self.state is WriterState.CLOSED:
-            self._owner.fail(job, self._closed_error())
-        return not job.is_final
+            self._owner.fail_request(job, self._closed_error())
+        return not job.is_finished
 
-    def _on_rollback_ended(self, work: Job[None]) -> None:
+    def _on_rollback_ended(self, work: ThreadJob[None]) -> None:
         try:
             work.result()
         except Exception as error:  # noqa: BLE001 - the connection may still hold uncommitted changes
@@ -431,7 +446,7 @@ class Writer:
             self.stop()
             self._owner.report_corruption(error)
 
-    def _check_error(self, error: Exception) -> Error:
+    def _handle_job_error(self, error: Exception) -> Error:
         self._stop_if_commit_lost(error)
         if not isinstance(error, Error):
             raise error
@@ -443,50 +458,50 @@ class Writer:
             self.stop()
             self._owner.report_corruption(error)
 
-    def _watch(self) -> None:
+    def _check_running_job(self) -> None:
         self._chunk_handoff.flush()  # a script or a large transaction produces log entries while it runs
         if self._running_group is not None:
             self._requeue_at_front(self._running_group.take_unstarted_jobs())
-        error = check_overrun(self._file.engine)
+        error = interrupt_overdue_statement(self._file.engine)
         if error is None:
             return
-        running = self._running or ()
+        running = self._running_jobs or ()
         if len(running) > 1 and boottime() < max(one.deadline for one in running) + limits.STUCK_SECONDS:
             return  # a group is interrupted early, but its queries have their own timeouts
-        self._workers.mark_stuck()
-        self._owner.stuck(error)  # from here on no log entry leaves this process
+        self._workers.mark_job_stuck()
+        self._owner.on_statement_stuck(error)  # from here on no log entry leaves this process
         self.stop()
         reason = f"another query that was to commit together with this one failed: {error.summary}"
         for job in running:
             if job.query.mode is Mode.SCRIPT:  # its earlier statements have committed
-                self._owner.fail(job, OutcomeUnknown(self._name, error.summary))
+                self._owner.fail_request(job, OutcomeUnknown(self._database_name, error.summary))
             elif len(running) == 1 or job.query is self._file.engine.running_query:
-                self._owner.fail(job, error)
+                self._owner.fail_request(job, error)
             else:
-                self._owner.fail(job, Unreachable("the primary", reason))
+                self._owner.fail_request(job, Unreachable("the primary", reason))
 
-    def _apply(self, event: WriterEvent) -> None:
+    def _apply_event(self, event: WriterEvent) -> None:
         self.state = WRITER_TRANSITIONS[self.state, event]
 
     # Errors
 
     def _on_queue_timeout(self, job: WriteJob) -> None:
         blocker = "earlier queries" if self.open_transaction is None else "an open transaction"
-        what = f"the query timed out waiting for {blocker} on database {self._name!r}"
-        self._owner.fail(job, Overloaded(what, len(self._queue), SEE_QUERIES_ADVICE))
+        what = f"the query timed out waiting for {blocker} on database {self._database_name!r}"
+        self._owner.fail_request(job, Overloaded(what, len(self._queue), SEE_QUERIES_ADVICE))
 
     def _on_checkpoint_wait_timeout(self, job: WriteJob) -> None:
-        refusal = self._owner.wal_limit_rejection()
+        refusal = self._owner.wal_limit_error()
         if refusal is None:
             self._on_queue_timeout(job)
         else:
-            self._owner.fail(job, refusal)
+            self._owner.fail_request(job, refusal)
 
     def _on_resource_wait_timeout(self, job: WriteJob) -> None:
-        self._owner.fail(
+        self._owner.fail_request(
             job,
             Overloaded(job.describe_wait_timeout(), len(self._awaiting_resource_queue), SEE_QUERIES_ADVICE),
         )
 
     def _closed_error(self) -> Unreachable:
-        return Unreachable(f"database {self._name!r}", "the primary stopped before the query ran")
+        return Unreachable(f"database {self._database_name!r}", "the primary stopped before the query ran")

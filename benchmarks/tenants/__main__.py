@@ -145,7 +145,9 @@ async def grow(first: int, total: int, load_seconds: float) -> None:
     await asyncio.sleep(SETTLE_SECONDS)
     note("operator_ms_all", await operator_ms())
     entries = (await registry.page(PATTERN, "", first)).entries
-    hibernating = [await raylite.connect_async(one.name) for one in entries[::-1][: 4 * WAKES] if one.asleep]
+    hibernating = [
+        await raylite.connect_async(one.name) for one in entries[::-1][: 4 * WAKES] if one.is_hibernating
+    ]
     wakes = [await timed_ms(one.prepare("SELECT count(*) FROM t").run()) for one in hibernating[:WAKES]]
     note("wake_ms", median(wakes) if wakes else None)
 

@@ -17,7 +17,7 @@ import raylite
 from benchmarks.tenants.fleet import PATTERN, TIMEOUT_SECONDS, for_each, query, registry, timed_ms
 from raylite.actors.cluster import ray_calls
 from raylite.actors.host.host import Host
-from raylite.actors.ports.rpc import remote
+from raylite.actors.ports.rpc import make_actor_proxy
 
 IN_USE = 4
 ENDLESS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT {} FROM n"
@@ -76,7 +76,7 @@ async def kill_host(host: str, names: Sequence[str]) -> dict[str, float]:
     """Kill a host. Return the seconds until the databases in use, and then all its databases, have responded."""
     databases = [await raylite.connect_async(name) for name in names]
     await asyncio.gather(*(one.prepare(INSERT).run() for one in databases[:IN_USE]))
-    os.kill((await remote(Host, ray_calls.call, host).status()).pid, signal.SIGKILL)
+    os.kill((await make_actor_proxy(Host, ray_calls.call, host).status()).pid, signal.SIGKILL)
     began = time.monotonic()
     await asyncio.gather(*(one.prepare(INSERT).run(timeout=TIMEOUT_SECONDS) for one in databases[:IN_USE]))
     in_use = time.monotonic() - began

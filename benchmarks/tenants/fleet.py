@@ -12,16 +12,16 @@ from typing import TypeVar
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.actors.ports.rpc import remote
+from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.actors.registry.registry import Registry
-from raylite.policies.system import REGISTRY
-from raylite.router.cli.lifecycle.cluster import descendants
+from raylite.policies.system import REGISTRY_ACTOR_NAME
+from raylite.router.cli.lifecycle.cluster import descendant_pids
 
 T = TypeVar("T")
 
 PATTERN = "tenant-*"
 TIMEOUT_SECONDS = 120.0
-registry = remote(Registry, ray_calls.call, REGISTRY, TIMEOUT_SECONDS)
+registry = make_actor_proxy(Registry, ray_calls.call, REGISTRY_ACTOR_NAME, TIMEOUT_SECONDS)
 
 
 def name_of(number: int) -> str:
@@ -59,7 +59,7 @@ async def query(name: str, sql: str = "SELECT count(*) FROM t") -> None:
 
 
 def _processes() -> list[int]:
-    return [os.getpid(), *descendants(os.getpid())]
+    return [os.getpid(), *descendant_pids(os.getpid())]
 
 
 def memory_mb() -> float:

@@ -15,7 +15,7 @@ from raylite.policies.query import Failure, Query, Rows, StatementMeta
 
 PYTHON_VERSION: Final = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
 """This interpreter's name and minor version. Only the same version can run the bytecode of a pickled function."""
-FUNCTION_PROCESS_VARIABLE: Final = "RAYLITE_FUNCTION_PROCESS"
+FUNCTION_PROCESS_ENV_VAR: Final = "RAYLITE_FUNCTION_PROCESS"
 """The environment variable that marks a child process which runs users' functions for `Database.call`."""
 CONNECT_IN_FUNCTION_ERROR_ARGS: Final = (
     "using a raylite connection inside a function that `call` runs",
@@ -33,24 +33,24 @@ class Call(Query, frozen=True):
     Its one statement is never run, and only names the function in `raylite queries`, statistics and traces.
 
     Attributes:
-        code: The pickled function.
-        digest: The digest of `code`, under which the function's process caches it.
-        arguments: The pickled tuple of arguments.
-        python: The client's `PYTHON_VERSION`.
+        pickled_function: The pickled function.
+        function_digest: The digest of `pickled_function`, under which the function's process caches it.
+        pickled_arguments: The pickled tuple of arguments.
+        python_version: The client's `PYTHON_VERSION`.
     """
 
-    code: bytes = b""
-    digest: bytes = b""
-    arguments: bytes = b""
-    python: str = ""
+    pickled_function: bytes = b""
+    function_digest: bytes = b""
+    pickled_arguments: bytes = b""
+    python_version: str = ""
 
     @property
-    def function(self) -> str:
+    def function_name(self) -> str:
         """The name of the Python function that this request runs."""
         return self.statements[0].sql.removeprefix(_CALL_LABEL_PREFIX)
 
 
-def call_label(function: str) -> str:
+def call_label_sql(function: str) -> str:
     """Return the placeholder SQL, `CALL name`, that stands for a `Database.call` request in statistics and traces."""
     return _CALL_LABEL_PREFIX + function
 
@@ -83,4 +83,4 @@ class CallOutput(msgspec.Struct, frozen=True, array_like=True):
 class CallFailure(Failure, frozen=True):
     """The error response to a `Database.call` whose function has run. It also carries the function's output."""
 
-    returned: CallOutput = CallOutput()
+    output: CallOutput = CallOutput()

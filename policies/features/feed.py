@@ -19,19 +19,20 @@ FEED_TABLE_PREFIX: Final = "sqlite_raylite_"
 CHANGES_TABLE: Final = f"{FEED_TABLE_PREFIX}changes"
 SETTINGS_TABLE: Final = f"{FEED_TABLE_PREFIX}feed"
 ALTER_FEED_SQL: Final = "ALTER CHANGE FEED ?"
-"""The pseudo-SQL statement that changes the change feed's settings. Its parameter is an `Alteration`.
+"""The pseudo-SQL statement that changes the change feed's settings. Its parameter is an `FeedSettingsChange`.
 
 The primary's writer handles the statement itself, and never passes it to SQLite.
 """
 
-TRANSACTION_BYTES: Final = 8
+TRANSACTION_ID_BYTES: Final = 8
 ROW_OVERHEAD_BYTES: Final = 32
 """The bytes that each row of the change feed's table counts for, in addition to the size of its body.
 
 A row advances the feed's position by the sum of both.
 """
-WHOLE_RECORD_COUNT: Final = 0xFFFFFFFF
-"""The value of `FeedCursor.count` which means that all changes of the cursor's feed record have been read."""
+END_OF_RECORD_COUNT: Final = 0xFFFFFFFF
+"""The value of `FeedCursor.changes_consumed` which means that all changes of the cursor's feed record have been read.
+"""
 
 _CURSOR_PATTERN: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})-([0-9a-f]{8})-([0-9a-f]{16})")
 
@@ -62,7 +63,7 @@ class FeedSettings(msgspec.Struct, frozen=True):
     keep_bytes: int = limits.FEED_KEEP_BYTES
 
 
-class Alteration(msgspec.Struct, frozen=True):
+class FeedSettingsChange(msgspec.Struct, frozen=True):
     """A change to the change feed's settings, sent as JSON. A retention limit of None is left unchanged."""
 
     enable: tuple[str, ...] = ()
@@ -71,21 +72,21 @@ class Alteration(msgspec.Struct, frozen=True):
     keep_bytes: int | None = None
 
 
-class ColumnsEntry(msgspec.Struct, array_like=True, tag=0):
-    """A change feed item that names the table and columns of the `RowEntry` items after it in the same record."""
+class TableHeaderEntry(msgspec.Struct, array_like=True, tag=0):
+    """A change feed item that names the table and columns of the `RowChangeEntry` items after it in the same record."""
 
     table: str
     columns: list[str]
 
 
-class RowEntry(msgspec.Struct, array_like=True, tag=1, gc=False):
+class RowChangeEntry(msgspec.Struct, array_like=True, tag=1, gc=False):
     """A change feed item with the values of a row before and after an insert, update or delete."""
 
     old: tuple[Value, ...] | None
     new: tuple[Value, ...] | None
 
 
-class SchemaEntry(msgspec.Struct, array_like=True, tag=2):
+class SchemaChangeEntry(msgspec.Struct, array_like=True, tag=2):
     """A change feed item with the definition of a table before and after the schema change `sql`."""
 
     old: FeedTable | None
@@ -93,13 +94,13 @@ class SchemaEntry(msgspec.Struct, array_like=True, tag=2):
     sql: str
 
 
-class GapEntry(msgspec.Struct, array_like=True, tag=3):
+class RecordingGapEntry(msgspec.Struct, array_like=True, tag=3):
     """A change feed item which says that recording of a table has resumed. Changes made in the meantime are missing."""
 
     table: str
 
 
-FeedEntry = ColumnsEntry | RowEntry | SchemaEntry | GapEntry
+FeedEntry = TableHeaderEntry | RowChangeEntry | SchemaChangeEntry | RecordingGapEntry
 """One item of a change feed record, which is a MessagePack array of such items."""
 
 
@@ -107,16 +108,16 @@ class FeedCursor(msgspec.Struct, frozen=True):
     """A position in the change feed. Within one history, a later cursor's text sorts after an earlier one's.
 
     Attributes:
-        history: Identifies the database, as in its bookmarks.
+        history_id: Identifies the database, as in its bookmarks.
         position: The position of a record's last row.
-        count: How many changes of that record precede the cursor, or `WHOLE_RECORD_COUNT`.
-        transaction: The random id of the record's transaction. A restore reuses positions, but never these ids.
+        changes_consumed: How many changes of that record precede the cursor, or `END_OF_RECORD_COUNT`.
+        transaction_id: The random id of the record's transaction. A restore reuses positions, but never these ids.
     """
 
-    history: bytes
+    history_id: bytes
     position: int
-    count: int
-    transaction: bytes
+    changes_consumed: int
+    transaction_id: bytes
 
     @classmethod
     def parse(cls, text: object) -> FeedCursor:
@@ -130,9 +131,9 @@ class FeedCursor(msgspec.Struct, frozen=True):
         return cls(bytes.fromhex(history), int(position, 16), int(count, 16), bytes.fromhex(transaction))
 
     def __str__(self) -> str:
-        return f"{self.history.hex()}-{self.position:016x}-{self.count:08x}-{self.transaction.hex()}"
+        return f"{self.history_id.hex()}-{self.position:016x}-{self.changes_consumed:08x}-{self.transaction_id.hex()}"
 
 
-def fold_table_name(name: str) -> bytes:
+def casefold_table_name(name: str) -> bytes:
     """Return a key under which two table names are equal if SQLite treats them as equal."""
     return name.encode().lower()

@@ -1,6 +1,6 @@
 """The file that a client uploads to load rows into a table, and the tables in which Ray Data stages rows.
 
-The file has any number of `Chunk`s in MessagePack, each preceded by its length. It ends with a `TableLoad` that is
+The file has any number of `RowChunk`s in MessagePack, each preceded by its length. It ends with a `TableLoad` that is
 followed by its length, because the types of the columns are known only after the last row.
 Chunks hold plain SQLite values, so the primary needs no library for the source's format.
 """
@@ -14,13 +14,13 @@ import msgspec
 
 from raylite.policies.query import Value
 
-LENGTH_FIELD_BYTES: Final = 4
-STAGING_PREFIX: Final = "_raylite_staging_"
-STAGING_COLUMNS: Final = (
+CHUNK_LENGTH_FIELD_BYTES: Final = 4
+STAGING_TABLE_PREFIX: Final = "_raylite_staging_"
+STAGING_TABLE_COLUMNS_SQL: Final = (
     "(attempt TEXT NOT NULL, number INTEGER NOT NULL, written_at INTEGER NOT NULL DEFAULT (unixepoch()), "
     "chunk BLOB, PRIMARY KEY (attempt, number))"
 )
-COMMITTED_MARKER: Final = "committed"
+STAGING_COMMITTED_MARKER: Final = "committed"
 """The value in a staging table's `attempt` column that marks the table's chunks as loaded."""
 
 
@@ -37,25 +37,25 @@ class ColumnType(enum.StrEnum):
     ANY = ""
 
 
-class Chunk(msgspec.Struct, frozen=True, array_like=True):
+class RowChunk(msgspec.Struct, frozen=True, array_like=True):
     """A batch of rows to load. `values` has one value for each of `columns`, row after row.
 
-    `absent` has the positions in `values` at which the column's default applies instead.
+    `default_value_indexes` has the positions in `values` at which the column's default applies instead.
     """
 
     columns: tuple[str, ...]
     values: list[Value]
-    absent: list[int] = []
+    default_value_indexes: list[int] = []
 
 
 class StagedChunks(msgspec.Struct, frozen=True, array_like=True):
     """Batches of rows that Ray Data tasks have already written to a staging table.
 
-    `attempts` maps the id of each write attempt whose rows should be loaded to its number of batches.
+    `chunk_counts_by_attempt` maps the id of each write attempt whose rows should be loaded to its number of batches.
     """
 
     table: str
-    attempts: dict[str, int]
+    chunk_counts_by_attempt: dict[str, int]
 
 
 class TableLoad(msgspec.Struct, frozen=True, array_like=True):
@@ -63,9 +63,9 @@ class TableLoad(msgspec.Struct, frozen=True, array_like=True):
 
     table: str
     columns: dict[str, ColumnType]
-    staged: StagedChunks | None = None
+    staged_chunks: StagedChunks | None = None
 
 
-def fold(name: str) -> bytes:
+def casefold_identifier(name: str) -> bytes:
     """Return a key that is equal for identifiers that SQLite treats as equal. SQLite ignores the case of ASCII only."""
     return name.encode().lower()

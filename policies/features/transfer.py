@@ -35,11 +35,11 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
 class OpenExport(_Message, frozen=True):
     """A request to start an export by copying a snapshot of the database within `seconds`.
 
-    The snapshot includes the write at `bookmark`, if that is set. The response is `TransferOpened`.
+    The snapshot includes the write at `min_bookmark`, if that is set. The response is `TransferOpened`.
     """
 
     database: str
-    bookmark: str
+    min_bookmark: str
     seconds: float
 
 
@@ -49,22 +49,22 @@ class ReadExport(_Message, frozen=True):
     Response: an `ExportPart`, empty if no bytes are ready after a wait.
     """
 
-    transfer: str
+    transfer_id: str
     offset: int
 
 
 class OpenImport(_Message, frozen=True):
-    """A request to reserve disk space for an uploaded file of `size` bytes. Response: `TransferOpened`."""
+    """A request to reserve disk space for an uploaded file of `file_bytes` bytes. Response: `TransferOpened`."""
 
     database: str
-    kind: TransferFormat
-    size: int
+    file_format: TransferFormat
+    file_bytes: int
 
 
 class WriteImport(_Message, frozen=True):
     """A part of an uploaded file at `offset`. Parts may arrive in any order. The response is empty."""
 
-    transfer: str
+    transfer_id: str
     offset: int
     data: bytes
 
@@ -72,21 +72,21 @@ class WriteImport(_Message, frozen=True):
 class RunImport(_Message, frozen=True):
     """A request to apply the uploaded file with this digest in one transaction, within `seconds`.
 
-    The response is `ImportCommitted`. With `keeps_results`, it has the results of the statements. Error messages call
-    the file `name`.
+    The response is `ImportCommitted`. With `returns_statement_results`, it has the results of the statements. Error
+    messages call the file `name`.
     """
 
-    transfer: str
-    digest: str
+    transfer_id: str
+    file_digest: str
     seconds: float
     name: str = UNNAMED_FILE_LABEL
-    keeps_results: bool = False
+    returns_statement_results: bool = False
 
 
 class WatchImport(_Message, frozen=True):
     """A request for the progress of an import. Response: `ImportProgress`."""
 
-    transfer: str
+    transfer_id: str
 
 
 class CloseTransfer(_Message, frozen=True):
@@ -95,55 +95,58 @@ class CloseTransfer(_Message, frozen=True):
     A running import stops unless it is about to commit. The response is empty.
     """
 
-    transfer: str
+    transfer_id: str
 
 
 class TransferOpened(_Message, frozen=True):
     """The response that starts an import or export: its id, the file's size in bytes, and an export's bookmark."""
 
-    transfer: str
-    size: int
+    transfer_id: str
+    file_bytes: int
     bookmark: str = ""
 
 
 class ExportPart(_Message, frozen=True):
     """A part of an exported file.
 
-    `copied` counts the bytes of the snapshot that the actor has copied so far. `digest` is the digest of the whole
-    file, or "" until the file is complete.
+    `copied_bytes` counts the bytes of the snapshot that the actor has copied so far. `file_digest` is the digest of the
+    whole file, or "" until the file is complete.
     """
 
     data: bytes
-    copied: int
-    digest: str
+    copied_bytes: int
+    file_digest: str
 
 
 class ImportProgress(_Message, frozen=True):
-    """The progress of an import. `done` counts the bytes of the file that are applied but not yet committed."""
+    """The progress of an import.
 
-    done: int
+    `applied_bytes` counts the bytes of the file that are applied but not yet committed.
+    """
+
+    applied_bytes: int
 
 
 class ImportCommitted(_Message, frozen=True):
     """The result of an import that a quorum has committed.
 
     Attributes:
-        statements: The number of statements that ran. Like `changes` and `rows_read`, it is 0 for a SQLite file.
+        statement_count: The number of statements that ran. Like `changes` and `rows_read`, it is 0 for a SQLite file.
         changes: The number of changed rows, as in `StatementMeta`.
         rows_read: An estimate of the rows read, as in `StatementMeta`.
         last_row_id: The rowid of the last inserted row.
-        size_after: The size of the database in bytes.
-        results: The statements' results, if `RunImport.keeps_results` was set.
+        database_bytes: The size of the database in bytes.
+        results: The statements' results, if `RunImport.returns_statement_results` was set.
     """
 
     bookmark: str
-    statements: int
+    statement_count: int
     served_by: str
     region: str
     changes: int = 0
     rows_read: int = 0
     last_row_id: int = 0
-    size_after: int = 0
+    database_bytes: int = 0
     results: list[Rows] = []
 
 

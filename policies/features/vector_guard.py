@@ -14,39 +14,39 @@ from typing import Final
 from raylite.policies.errors import NotAllowed
 from raylite.policies.features.vectors import (
     CREATE_REQUESTS_TABLE_SQL,
-    REQUESTS_TABLE,
+    INDEX_REQUESTS_TABLE,
     VECTOR_OBJECT_PREFIX,
     is_vector_index_object,
 )
 from raylite.policies.sql.tokens import TokenKind, first_word, tokens, unquote_token
 
 USE_VECTOR_API_ADVICE: Final = "Use `create_vector_index`, `drop_vector_index` and `vector_search` instead."
-_VEC1_TABLE: Final = re.compile(rf"{VECTOR_OBJECT_PREFIX}\d+")
+_VEC1_TABLE_NAME_PATTERN: Final = re.compile(rf"{VECTOR_OBJECT_PREFIX}\d+")
 _ROW_STATEMENT_KEYWORDS: Final = frozenset(
     {"SELECT", "INSERT", "REPLACE", "UPDATE", "DELETE", "WITH", "VALUES"}
 )
 _MAX_NAME_CHARACTERS_IN_ERROR: Final = 80
 
 
-def check_statement(sql: str, *, readonly: bool) -> None:
+def check_vector_object_access(sql: str, *, readonly: bool) -> None:
     """Raise `NotAllowed` if a statement changes or builds on a vector index's objects, or queries its vec1 table."""
     word = first_word(sql)
-    if (readonly and word == "PRAGMA") or is_create_requests_table(sql):
+    if (readonly and word == "PRAGMA") or creates_index_requests_table(sql):
         return
-    for name in internal_names(sql):
-        if readonly and not _VEC1_TABLE.fullmatch(name):
+    for name in vector_object_names_in(sql):
+        if readonly and not _VEC1_TABLE_NAME_PATTERN.fullmatch(name):
             continue
-        if word != "INSERT" or name != REQUESTS_TABLE:
+        if word != "INSERT" or name != INDEX_REQUESTS_TABLE:
             raise _reserved_name_error(name)
 
 
-def check_table(name: str) -> None:
+def check_not_vector_table(name: str) -> None:
     """Raise `NotAllowed` if the table belongs to a vector index, so that users must not load rows into it."""
     if is_vector_index_object(name):
         raise _reserved_name_error(name)
 
 
-def internal_names(sql: str) -> Iterator[str]:
+def vector_object_names_in(sql: str) -> Iterator[str]:
     """Yield, in lower case, each token that SQLite could read as the name of a vector index's table, index or trigger.
 
     SQLite accepts a string as a name. A string is certainly a value after `=`, and in a list that precedes any FROM.
@@ -62,7 +62,7 @@ def internal_names(sql: str) -> Iterator[str]:
         previous, has_from = token.text, has_from or token.text.upper() == "FROM"
 
 
-def is_create_requests_table(sql: str) -> bool:
+def creates_index_requests_table(sql: str) -> bool:
     """Return whether the SQL creates the table of index requests, in raylite's spelling or as SQLite stores it."""
     text = sql.strip().removesuffix(";")
     return text in (CREATE_REQUESTS_TABLE_SQL, CREATE_REQUESTS_TABLE_SQL.replace(" IF NOT EXISTS", ""))

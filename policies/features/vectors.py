@@ -10,11 +10,12 @@ from raylite.policies import limits
 
 VECTOR_OBJECT_PREFIX: Final = "_raylite_vector_"
 """The name prefix of every table, index and trigger that belongs to a vector index."""
-NOT_VECTOR_OBJECT_SQL: Final = f"name NOT GLOB '{VECTOR_OBJECT_PREFIX}*'"
+EXCLUDE_VECTOR_OBJECTS_SQL: Final = f"name NOT GLOB '{VECTOR_OBJECT_PREFIX}*'"
 """An SQL condition that leaves the tables, indexes and triggers of vector indexes out of a list."""
-REQUESTS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}requests"
+INDEX_REQUESTS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}requests"
 CREATE_REQUESTS_TABLE_SQL: Final = (
-    f"CREATE TABLE IF NOT EXISTS {REQUESTS_TABLE} (table_name TEXT COLLATE NOCASE, column_name TEXT COLLATE NOCASE, "
+    f"CREATE TABLE IF NOT EXISTS {INDEX_REQUESTS_TABLE} (table_name TEXT "
+    "COLLATE NOCASE, column_name TEXT COLLATE NOCASE, "
     "metric TEXT, dimensions INTEGER, trained_rows INTEGER, probes INTEGER, oversampling INTEGER, recall REAL, "
     "model BLOB, PRIMARY KEY (table_name, column_name))"
 )
@@ -24,7 +25,7 @@ Clients write no other table of the vector indexes. Dumps contain this SQL, so i
 """
 
 DISTANCE_FUNCTIONS: Final = {"cosine": "vec1_cos_distance", "l2": "vec1_l2_distance"}
-ELEMENT_BYTES: Final = 4
+VECTOR_ELEMENT_BYTES: Final = 4
 MAX_SQUARED_NORM: Final = 1e30
 """The largest squared length of an indexed vector. It keeps all distances finite in 32-bit arithmetic."""
 TUNED_NEIGHBOUR_COUNT: Final = 10
@@ -34,7 +35,7 @@ MIN_OVERSAMPLING: Final = 10
 _RETRAINING_GROWTH_FACTOR: Final = 4
 
 
-class IndexRequest(msgspec.Struct, frozen=True):
+class VectorIndexRequest(msgspec.Struct, frozen=True):
     """A request that the primary create or drop the vector index of a column. It is stored as a row of a table.
 
     Attributes:
@@ -56,9 +57,9 @@ class IndexRequest(msgspec.Struct, frozen=True):
     recall: float = 1.0
     model: bytes | None = None
 
-    def without_model(self) -> IndexRequest:
+    def without_model(self) -> VectorIndexRequest:
         """Return a request for an untrained vector index on the same column, with no model or search settings."""
-        return IndexRequest(self.table, self.column, self.metric, self.dimensions)
+        return VectorIndexRequest(self.table, self.column, self.metric, self.dimensions)
 
 
 class VectorIndex(msgspec.Struct, frozen=True):
@@ -92,7 +93,7 @@ def needs_training(trained_rows: int, rows: int, dimensions: int) -> bool:
 
     An index that was trained before is trained again only after its table has grown enough.
     """
-    is_large = rows >= limits.VECTOR_EXACT_ROWS and dimensions >= limits.VECTOR_TRAINED_DIMENSIONS
+    is_large = rows >= limits.VECTOR_EXACT_ROWS and dimensions >= limits.MIN_VECTOR_DIMENSIONS_FOR_TRAINING
     return is_large and rows >= _RETRAINING_GROWTH_FACTOR * trained_rows
 
 
@@ -103,27 +104,27 @@ def is_vector_index_object(name: str) -> bool:
 
 def squared_norm_sql(value: str, dimensions: int) -> str:
     """Return SQL for the squared length of a vector. It is NULL for another type or size, and for NaN."""
-    size = ELEMENT_BYTES * dimensions
+    size = VECTOR_ELEMENT_BYTES * dimensions
     return (
         f"CASE WHEN typeof({value}) = 'blob' AND length({value}) = {size} "
         f"THEN vec1_l2_distance({value}, zeroblob({size})) END"
     )
 
 
-def is_vector_sql(value: str, dimensions: int) -> str:
+def valid_vector_condition_sql(value: str, dimensions: int) -> str:
     """Return an SQL condition that is true for a vector that an index accepts, and otherwise false."""
     return f"ifnull({squared_norm_sql(value, dimensions)} <= {MAX_SQUARED_NORM}, 0)"
 
 
-def describe_mismatch(kind: str, size: int, dimensions: int) -> str:
+def describe_invalid_vector(kind: str, size: int, dimensions: int) -> str:
     """Return why a value is not a valid vector. `kind` and `size` are the results of SQL's `typeof` and `length`."""
     if kind != "blob":
         return f"has the type {kind}, but must be a blob of {dimensions} float32 values"
-    if size == ELEMENT_BYTES * dimensions:
+    if size == VECTOR_ELEMENT_BYTES * dimensions:
         return "contains NaN, infinity or a value that is too large"
-    if size % ELEMENT_BYTES:
+    if size % VECTOR_ELEMENT_BYTES:
         return f"has {size} bytes, but must have {dimensions} float32 values"
-    wrong = f"has {size // ELEMENT_BYTES} float32 values, but must have {dimensions}"
-    if size == 2 * ELEMENT_BYTES * dimensions:
+    wrong = f"has {size // VECTOR_ELEMENT_BYTES} float32 values, but must have {dimensions}"
+    if size == 2 * VECTOR_ELEMENT_BYTES * dimensions:
         return f'{wrong}. If it is a float64 array, convert it with `astype("float32")`'
     return wrong

@@ -11,7 +11,7 @@ from raylite.policies.placement.storage_nodes import serving_nodes
 from raylite.policies.system import Node, NodeSuitability
 
 
-class NodeNames(msgspec.Struct, frozen=True):
+class NodeIdentifiers(msgspec.Struct, frozen=True):
     """The names by which a user can refer to a Ray node."""
 
     id: str
@@ -20,7 +20,7 @@ class NodeNames(msgspec.Struct, frozen=True):
     alive: bool = True
 
 
-def find_node(text: str, nodes: Sequence[NodeNames]) -> str:
+def find_node(text: str, nodes: Sequence[NodeIdentifiers]) -> str:
     """Return the id of the node with this id, IP address, host name or id prefix, or raise `InvalidName`.
 
     A dead node matches only if no live node does, because a restarted machine keeps its address.
@@ -41,12 +41,14 @@ def find_node(text: str, nodes: Sequence[NodeNames]) -> str:
     )
 
 
-def has_other_node(nodes: Sequence[Node], held: Collection[str], leaving: Collection[str]) -> bool:
+def has_usable_node_after_drain(
+    nodes: Sequence[Node], held: Collection[str], leaving: Collection[str]
+) -> bool:
     """Return whether raylite still has a usable node after the nodes in `leaving` are drained.
 
     `held` has the ids of the nodes that run a follower.
     """
     staying = [node for node in nodes if node.id not in leaving]
-    labelled = any(node.storage for node in nodes)
+    labelled = any(node.storage_label for node in nodes)
     serving = serving_nodes(staying, held, labelled=labelled)
     return any(node.suitability < NodeSuitability.EXCLUDED for node in serving)

@@ -11,29 +11,29 @@ from raylite.policies.errors import InvalidName
 from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.policies.quorum import majority
 from raylite.policies.regions import BUILT_IN_REGIONS, Regions
-from raylite.policies.system import FollowerSite, Node, NodeSuitability, follower_name
+from raylite.policies.system import FollowerLocation, Node, NodeSuitability, follower_name
 
 
-def node_of(site: FollowerSite) -> tuple[str, ...]:
+def node_of(site: FollowerLocation) -> tuple[str, ...]:
     """Return a follower's node, which is the smallest failure domain."""
     return (site.node,)
 
 
-def zone_of(site: FollowerSite) -> tuple[str, ...]:
+def zone_of(site: FollowerLocation) -> tuple[str, ...]:
     """Return a follower's zone as a failure domain. It includes the region, because zone names can repeat."""
     return (site.region, site.zone)
 
 
-def region_of(site: FollowerSite) -> tuple[str, ...]:
+def region_of(site: FollowerLocation) -> tuple[str, ...]:
     """Return a follower's region, which is the largest failure domain."""
     return (site.region,)
 
 
-FAILURE_DOMAINS: tuple[Callable[[FollowerSite], tuple[str, ...]], ...] = (node_of, zone_of, region_of)
+FAILURE_DOMAINS: tuple[Callable[[FollowerLocation], tuple[str, ...]], ...] = (node_of, zone_of, region_of)
 """The functions that give a follower's node, zone and region. The domain that fails most often comes first."""
 
 
-def primary_region(
+def choose_primary_region(
     hint: str | None, creator: str, with_nodes: Collection[str], regions: Regions
 ) -> str | None:
     """Choose the region for a new database's primary: the location hint, or else the creating client's region.
@@ -55,11 +55,11 @@ def primary_region(
 
 def choose_followers(
     database_id: str,
-    sites: Iterable[FollowerSite],
+    sites: Iterable[FollowerLocation],
     near: str,
     regions: Regions,
     count: int = FOLLOWERS,
-    beside: Sequence[FollowerSite] = (),
+    beside: Sequence[FollowerLocation] = (),
 ) -> tuple[str, ...]:
     """Choose up to `count` followers for a database, spread over nodes first, then zones, then regions.
 
@@ -70,14 +70,14 @@ def choose_followers(
     left, chosen = list(sites), list(beside)
     while left and len(chosen) < count + len(beside):
         used = [Counter(map(domain, chosen)) for domain in FAILURE_DOMAINS]
-        best = min(left, key=lambda site: _site_cost(site, used, database_id, near, regions))
+        best = min(left, key=lambda site: _follower_choice_sort_key(site, used, database_id, near, regions))
         left.remove(best)
         chosen.append(best)
     return tuple(site.follower for site in chosen[len(beside) :])
 
 
 def crowded(
-    database_id: str, sites: Sequence[FollowerSite], members: Collection[str], near: str, regions: Regions
+    database_id: str, sites: Sequence[FollowerLocation], members: Collection[str], near: str, regions: Regions
 ) -> tuple[str, ...]:
     """Return a database's followers that share a node, and that followers on less used nodes could replace.
 
@@ -106,7 +106,7 @@ def crowded(
 
 def place_followers(
     nodes: Sequence[Node], homes: Mapping[int, str], first_new: int, least: int = FOLLOWERS
-) -> tuple[FollowerSite, ...]:
+) -> tuple[FollowerLocation, ...]:
     """Return where the follower actors run: existing ones on their nodes, and a new one on each node without any.
 
     At most `FOLLOWER_NODES` nodes get a follower. If there are fewer nodes than `least`, the additional followers share
@@ -121,20 +121,20 @@ def place_followers(
     if not nodes:
         return ()
     by_id = {node.id: node for node in nodes}
-    sites = [_follower_site(number, by_id[home]) for number, home in sorted(homes.items())]
+    sites = [_build_follower_site(number, by_id[home]) for number, home in sorted(homes.items())]
     for number in count(first_new):
         used = [Counter(map(domain, sites)) for domain in FAILURE_DOMAINS]
-        node = min(nodes, key=lambda one: _node_cost(one, used))
+        node = min(nodes, key=lambda one: _node_choice_sort_key(one, used))
         alone = not used[0][(node.id,)] and len(sites) < FOLLOWER_NODES
         if not alone and len(sites) >= least:
             break
-        sites.append(_follower_site(number, node))
+        sites.append(_build_follower_site(number, node))
     return tuple(sites)
 
 
-def tolerated_losses(
-    sites: Sequence[FollowerSite],
-    domain: Callable[[FollowerSite], tuple[str, ...]] = node_of,
+def tolerated_domain_losses(
+    sites: Sequence[FollowerLocation],
+    domain: Callable[[FollowerLocation], tuple[str, ...]] = node_of,
     members: int | None = None,
 ) -> int:
     """Return how many nodes, zones or regions, as selected by `domain`, a database can lose and still have a quorum.
@@ -150,34 +150,38 @@ def tolerated_losses(
     return 0
 
 
-def tolerated_nodes(sites: Sequence[FollowerSite], members: int | None = None) -> int:
+def tolerated_node_losses(sites: Sequence[FollowerLocation], members: int | None = None) -> int:
     """Return how many arbitrary nodes can be lost without losing an acknowledged write or the quorum.
 
     `members` is the size of the membership, if `sites` holds only the members that are left.
     """
-    return tolerated_losses(sites, node_of, members)
+    return tolerated_domain_losses(sites, node_of, members)
 
 
-def _site_cost(
-    site: FollowerSite,
+def _follower_choice_sort_key(
+    site: FollowerLocation,
     used: Sequence[Counter[tuple[str, ...]]],
     database_id: str,
     near: str,
     regions: Regions,
 ) -> tuple[int, int, int, int, float, bytes, str]:
-    nodes, zones, in_region = _domain_counts(site, used)
+    nodes, zones, in_region = _followers_per_failure_domain(site, used)
     distance = regions.distance_km(near, site.region)
     spread = blake2b(f"{database_id}/{site.follower}".encode(), digest_size=8).digest()
     kilometres = float("inf") if distance is None else distance
     return site.suitability, nodes, zones, in_region, kilometres, spread, site.follower
 
 
-def _node_cost(node: Node, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[bool, int, int, bool, int, int]:
-    followers, zones, in_region = _domain_counts(_follower_site(0, node), used)
+def _node_choice_sort_key(
+    node: Node, used: Sequence[Counter[tuple[str, ...]]]
+) -> tuple[bool, int, int, bool, int, int]:
+    followers, zones, in_region = _followers_per_failure_domain(_build_follower_site(0, node), used)
     return followers > 0, node.suitability, followers, followers > 0 and node.head, zones, in_region
 
 
-def _domain_counts(site: FollowerSite, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[int, int, int]:
+def _followers_per_failure_domain(
+    site: FollowerLocation, used: Sequence[Counter[tuple[str, ...]]]
+) -> tuple[int, int, int]:
     """Return how many of the followers chosen so far are on the same node, zone and region as the candidate `site`."""
     nodes, zones, in_region = (
         counts[domain(site)] for counts, domain in zip(used, FAILURE_DOMAINS, strict=True)
@@ -185,5 +189,5 @@ def _domain_counts(site: FollowerSite, used: Sequence[Counter[tuple[str, ...]]])
     return nodes, zones, in_region
 
 
-def _follower_site(number: int, node: Node) -> FollowerSite:
-    return FollowerSite(follower_name(number), node.id, node.region, node.zone)
+def _build_follower_site(number: int, node: Node) -> FollowerLocation:
+    return FollowerLocation(follower_name(number), node.id, node.region, node.zone)

@@ -16,7 +16,7 @@ GUESTS_BEFORE_NEW_HOST: Final = 64
 
 A smaller number would not be worth another process.
 """
-_HEADROOM_DIVISOR: Final = 8
+_RESERVED_CAPACITY_DIVISOR: Final = 8
 """A shared host keeps its capacity divided by this number free, so a waking database rarely waits for an eviction."""
 
 
@@ -34,7 +34,7 @@ def effective_placement_mode(placement: str, config: Config) -> PlacementMode:
     return PlacementMode(config.placement if placement == PlacementMode.AUTO else placement)
 
 
-def dedicated_slots(config: Config, nodes: int) -> int:
+def max_dedicated_databases(config: Config, nodes: int) -> int:
     """Return how many databases automatic placement may run in their own Ray actors, instead of in shared hosts."""
     return config.dedicated_per_node * max(1, nodes)
 
@@ -66,7 +66,7 @@ def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
     )
 
 
-def needs_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
+def needs_another_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
     """Return whether a region should start another host. For a replica, it should only if every host is full."""
     if not for_primary:
         return all(host.guests >= host.capacity > 0 for host in hosts)
@@ -75,7 +75,7 @@ def needs_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
     )
 
 
-def node_for_host(
+def choose_node_for_host(
     hosts: Sequence[HostLoad], nodes: Sequence[str], hosts_per_node: int, head: str = ""
 ) -> str | None:
     """Return the node for a region's next host, "" for any node, or None if the region has its maximum.
@@ -97,4 +97,4 @@ def excess_guests(guests: int, capacity: int) -> int:
 
 
 def _reserved_guest_slots(capacity: int) -> int:
-    return max(1, capacity // _HEADROOM_DIVISOR)
+    return max(1, capacity // _RESERVED_CAPACITY_DIVISOR)

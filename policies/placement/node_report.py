@@ -8,8 +8,8 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 
 from raylite.policies.limits import FOLLOWERS
-from raylite.policies.placement.storage_nodes import FULL_GROWTH, nodes_to_take, usable_nodes
-from raylite.policies.system import STORAGE_LABEL, Node, NodeGoal, NodeSuitability
+from raylite.policies.placement.storage_nodes import ALL_USEFUL_NODES, nodes_for_new_followers, usable_nodes
+from raylite.policies.system import STORAGE_NODE_LABEL, Node, NodeSuitability, StorageNodeGoal
 
 
 class HeldNode(msgspec.Struct, frozen=True):
@@ -53,7 +53,7 @@ def describe_nodes(
     nodes: Sequence[Node],
     storage: Collection[str],
     actors: Mapping[str, Sequence[str]],
-    goal: NodeGoal,
+    goal: StorageNodeGoal,
     *,
     can_grow: bool = True,
 ) -> NodeReport:
@@ -63,7 +63,7 @@ def describe_nodes(
         nodes: All live nodes.
         storage: The ids of the nodes that have, or had, a follower.
         actors: The names of the running actors, by node id.
-        goal: See `NodeGoal`.
+        goal: See `StorageNodeGoal`.
         can_grow: False with virtual regions, which keep a system on one node.
     """
     held = [node for node in nodes if actors.get(node.id) or (node.id in storage and not node.draining)]
@@ -77,15 +77,15 @@ def describe_nodes(
         elif node.id not in storage:
             reason = "gateway" if all(name.startswith("gateway:") for name in names) else "actors"
         else:
-            reason = _storage_reason(node, chosen) if node.id in usable else "journal"
+            reason = _reason_for_holding_node(node, chosen) if node.id in usable else "journal"
         warning = _node_warning(node, reason)
         described.append(HeldNode(node.id, node.address, node.region, node.head, reason, names, warning))
     hints = _node_choice_hints(nodes, storage, goal, chosen) if can_grow else ()
     return NodeReport(tuple(described), len(nodes) - len(held), hints)
 
 
-def _storage_reason(node: Node, chosen: Counter[str]) -> str:
-    if node.storage:
+def _reason_for_holding_node(node: Node, chosen: Counter[str]) -> str:
+    if node.storage_label:
         return "label"
     if node.suitability is not NodeSuitability.GOOD:
         return "fallback"
@@ -98,8 +98,8 @@ def _node_warning(node: Node, reason: str) -> str:
     if reason in ("draining", "gateway"):
         return ""
     drain = f"Run `raylite drain {node.id[:8]}` to move raylite off the node."
-    if node.storage is False:
-        return f"The label {STORAGE_LABEL} excludes the node, but raylite still runs there. {drain}"
+    if node.storage_label is False:
+        return f"The label {STORAGE_NODE_LABEL} excludes the node, but raylite still runs there. {drain}"
     if reason == "actors":
         return f"The node stores no data, but raylite's actors started there while no storage node was up. {drain}"
     if node.spot:
@@ -114,17 +114,20 @@ def _node_warning(node: Node, reason: str) -> str:
 
 
 def _node_choice_hints(
-    nodes: Sequence[Node], storage: Collection[str], goal: NodeGoal, chosen: Counter[str]
+    nodes: Sequence[Node], storage: Collection[str], goal: StorageNodeGoal, chosen: Counter[str]
 ) -> tuple[str, ...]:
-    if more := nodes_to_take(nodes, storage, goal, FULL_GROWTH):
+    if more := nodes_for_new_followers(nodes, storage, goal, ALL_USEFUL_NODES):
         return (
-            f"raylite could use {_nodes(len(more))} more for fault tolerance or regions. Run `raylite rebalance` to "
+            f"raylite could use {_format_node_count(len(more))} more for fault "
+            "tolerance or regions. Run `raylite rebalance` to "
             "take them, unless the autoscaler should be able to remove them.",
         )
     if goal.labelled:
         return ()
     if (surplus := chosen.total() - max(FOLLOWERS, len(chosen))) > 0:
-        return (f"raylite holds {_nodes(surplus)} more than it needs. `raylite drain NODE` releases a node.",)
+        return (
+            f"raylite holds {_format_node_count(surplus)} more than it needs. `raylite drain NODE` releases a node.",
+        )
     avoided = [
         node
         for node in nodes
@@ -132,11 +135,12 @@ def _node_choice_hints(
     ]
     if avoided and chosen.total() < FOLLOWERS:
         return (
-            f"raylite avoids {_nodes(len(avoided))} with a GPU or from the spot market. To use such nodes, give every "
-            f"storage node the label {STORAGE_LABEL}=true.",
+            f"raylite avoids {_format_node_count(len(avoided))} with a GPU or from "
+            "the spot market. To use such nodes, give every "
+            f"storage node the label {STORAGE_NODE_LABEL}=true.",
         )
     return ()
 
 
-def _nodes(count: int) -> str:
+def _format_node_count(count: int) -> str:
     return f"{count:,} node{'' if count == 1 else 's'}"

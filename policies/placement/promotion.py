@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.system import database_of
+from raylite.policies.system import database_of_actor
 
 BUSY_QUERIES_PER_SECOND: Final = 20.0
 """The query rate from which a hosted database counts as busy. Below it, a dedicated process gains nothing."""
@@ -18,16 +18,16 @@ A burst does not justify starting processes.
 """
 MAX_BUSY_GAP_SECONDS: Final = 5.0
 """The longest drop in load that does not end a database's busy period."""
-MINIMUM_STAY_SECONDS: Final = 300.0
+MIN_SECONDS_BETWEEN_MOVES: Final = 300.0
 """Minimum time before a change in load moves a database between a shared host and its own actors again."""
-DISPLACEMENT_RATIO: Final = 4.0
+MIN_LOAD_RATIO_TO_DISPLACE: Final = 4.0
 """How many times busier a database in a shared host must be than a database with its own actors to replace it."""
 
 
 class _BusyPeriod(msgspec.Struct):
-    began: float
-    seen: float
-    rate: float
+    started_at: float
+    last_busy_at: float
+    queries_per_second: float
 
 
 class BusyDatabases:
@@ -37,28 +37,33 @@ class BusyDatabases:
     """
 
     def __init__(self) -> None:
-        self._periods: dict[str, _BusyPeriod] = {}
+        self._busy_periods: dict[str, _BusyPeriod] = {}
 
-    def observe(self, busy: Iterable[tuple[str, float]], now: float) -> None:
+    def record_query_rates(self, busy: Iterable[tuple[str, float]], now: float) -> None:
         """Record the query rates that a host reported. A database is as busy as its busiest primary or replica."""
-        self._periods = {
-            name: one for name, one in self._periods.items() if now - one.seen <= MAX_BUSY_GAP_SECONDS
+        self._busy_periods = {
+            name: one
+            for name, one in self._busy_periods.items()
+            if now - one.last_busy_at <= MAX_BUSY_GAP_SECONDS
         }
         for actor, rate in busy:
             if rate >= BUSY_QUERIES_PER_SECOND:
-                period = self._periods.setdefault(database_of(actor), _BusyPeriod(now, now, rate))
-                period.seen, period.rate = now, 0.9 * period.rate + 0.1 * rate
+                period = self._busy_periods.setdefault(database_of_actor(actor), _BusyPeriod(now, now, rate))
+                period.last_busy_at, period.queries_per_second = (
+                    now,
+                    0.9 * period.queries_per_second + 0.1 * rate,
+                )
 
-    def candidates(self, now: float) -> list[tuple[str, float]]:
+    def promotion_candidates(self, now: float) -> list[tuple[str, float]]:
         """Return the databases that have been busy long enough to get their own actors, busiest first.
 
         Each comes with its smoothed number of queries per second.
         """
         found = [
-            (name, one.rate)
-            for name, one in self._periods.items()
-            if one.seen - one.began >= BUSY_SECONDS_BEFORE_PROMOTION
-            and now - one.seen <= MAX_BUSY_GAP_SECONDS
+            (name, one.queries_per_second)
+            for name, one in self._busy_periods.items()
+            if one.last_busy_at - one.started_at >= BUSY_SECONDS_BEFORE_PROMOTION
+            and now - one.last_busy_at <= MAX_BUSY_GAP_SECONDS
         ]
         return sorted(found, key=lambda one: (-one[1], one[0]))
 
@@ -69,4 +74,4 @@ def database_to_demote(rates: Mapping[str, float], candidate_rate: float) -> str
     The result is "" if no database in `rates` is quiet enough.
     """
     name = min(rates, key=lambda one: (rates[one], one), default="")
-    return name if name and rates[name] * DISPLACEMENT_RATIO <= candidate_rate else ""
+    return name if name and rates[name] * MIN_LOAD_RATIO_TO_DISPLACE <= candidate_rate else ""

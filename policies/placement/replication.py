@@ -19,7 +19,7 @@ class ReplicationMode(enum.StrEnum):
     DISABLED = "disabled"
 
 
-class Replication(msgspec.Struct, frozen=True):
+class ReplicationSetting(msgspec.Struct, frozen=True):
     """The read replication setting of one database. For STATIC, `regions` is ordered and has no duplicates.
 
     Its text form is "auto", "disabled", or a comma-separated list of regions.
@@ -29,7 +29,7 @@ class Replication(msgspec.Struct, frozen=True):
     regions: tuple[str, ...] = ()
 
     @classmethod
-    def static(cls, regions: Iterable[str]) -> Replication:
+    def for_regions(cls, regions: Iterable[str]) -> ReplicationSetting:
         """Return the setting that runs replicas in exactly these regions.
 
         Raises `InvalidName` for an invalid name or an empty list.
@@ -42,16 +42,16 @@ class Replication(msgspec.Struct, frozen=True):
         return cls(ReplicationMode.STATIC, names)
 
     @classmethod
-    def parse(cls, text: str) -> Replication:
+    def parse(cls, text: str) -> ReplicationSetting:
         """Parse the text form of the setting. Raises `InvalidName` if it is invalid."""
         if text in (ReplicationMode.AUTO, ReplicationMode.DISABLED):
             return cls(ReplicationMode(text))
-        return cls.static(part.strip() for part in text.split(","))
+        return cls.for_regions(part.strip() for part in text.split(","))
 
     def __str__(self) -> str:
         return ",".join(self.regions) if self.mode is ReplicationMode.STATIC else self.mode.value
 
-    def wanted(self, with_nodes: Iterable[str]) -> tuple[str, ...]:
+    def wanted_replica_regions(self, with_nodes: Iterable[str]) -> tuple[str, ...]:
         """Return the sorted regions that should have a replica now, given the regions that have nodes."""
         present = set(with_nodes)
         match self.mode:

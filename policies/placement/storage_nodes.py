@@ -14,46 +14,46 @@ import msgspec
 
 from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.policies.quorum import majority
-from raylite.policies.system import NO_REGION, Node, NodeGoal, NodeSuitability
+from raylite.policies.system import NO_REGION, Node, NodeSuitability, StorageNodeGoal
 
-_STANDBY_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
+_MAX_STANDBY_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
 """The number of extra nodes that raylite may start followers on, to replace followers that fail on live nodes."""
 
 
-class NodeGrowth(msgspec.Struct, frozen=True):
-    """A request to start followers on more Ray nodes than the system's `NodeGoal` asks for.
+class ExtraNodeRequest(msgspec.Struct, frozen=True):
+    """A request to start followers on more Ray nodes than the system's `StorageNodeGoal` asks for.
 
     Attributes:
-        full: The operator has asked for all the nodes that fault tolerance and the regions can use.
-        count: The number of nodes to hold, because a follower needs a replacement.
-        regions: Regions that a database has named.
+        wants_all_useful_nodes: The operator has asked for all the nodes that fault tolerance and the regions can use.
+        wanted_node_count: The number of nodes to hold, because a follower needs a replacement.
+        wanted_regions: Regions that a database has named.
     """
 
-    full: bool = False
-    count: int = 0
-    regions: tuple[str, ...] = ()
+    wants_all_useful_nodes: bool = False
+    wanted_node_count: int = 0
+    wanted_regions: tuple[str, ...] = ()
 
 
-NO_GROWTH: Final = NodeGrowth()
-FULL_GROWTH: Final = NodeGrowth(full=True)
-EMPTY_NODE_GOAL: Final = NodeGoal()
+NO_EXTRA_NODES: Final = ExtraNodeRequest()
+ALL_USEFUL_NODES: Final = ExtraNodeRequest(wants_all_useful_nodes=True)
+EMPTY_NODE_GOAL: Final = StorageNodeGoal()
 
 
-class SurveyScope(msgspec.Struct, frozen=True):
+class JournalScanScope(msgspec.Struct, frozen=True):
     """The nodes whose disks the registry scans for journals, besides the nodes that already run a follower.
 
     Attributes:
-        growth: See `NodeGrowth`.
-        new: The ids of nodes that may have brought a journal.
-        skipped: The ids of nodes that failed recently, and are neither scanned nor taken.
+        extra_nodes: See `ExtraNodeRequest`.
+        new_node_ids: The ids of nodes that may have brought a journal.
+        skipped_node_ids: The ids of nodes that failed recently, and are neither scanned nor taken.
     """
 
-    growth: NodeGrowth = NO_GROWTH
-    new: tuple[str, ...] = ()
-    skipped: tuple[str, ...] = ()
+    extra_nodes: ExtraNodeRequest = NO_EXTRA_NODES
+    new_node_ids: tuple[str, ...] = ()
+    skipped_node_ids: tuple[str, ...] = ()
 
 
-HELD_NODES_SCOPE: Final = SurveyScope()
+SCAN_FOLLOWER_NODES_ONLY: Final = JournalScanScope()
 
 
 def usable_nodes(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]:
@@ -63,16 +63,16 @@ def usable_nodes(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]
     nodes of the best kind that the cluster has: ordinary, GPU or spot. Excluded and draining nodes are never usable.
     """
     allowed = [node for node in nodes if node.suitability < NodeSuitability.EXCLUDED]
-    if labelled or any(node.storage for node in nodes):
-        return [node for node in allowed if node.storage]
+    if labelled or any(node.storage_label for node in nodes):
+        return [node for node in allowed if node.storage_label]
     return _most_suitable_nodes(allowed)
 
 
-def nodes_to_take(
+def nodes_for_new_followers(
     nodes: Sequence[Node],
     held: Collection[str],
-    goal: NodeGoal = EMPTY_NODE_GOAL,
-    growth: NodeGrowth = NO_GROWTH,
+    goal: StorageNodeGoal = EMPTY_NODE_GOAL,
+    growth: ExtraNodeRequest = NO_EXTRA_NODES,
     unavailable: Collection[str] = (),
 ) -> list[Node]:
     """Return the Ray nodes without a follower on which raylite should start a follower now.
@@ -83,17 +83,17 @@ def nodes_to_take(
     Args:
         nodes: All live nodes.
         held: The ids of the nodes that have a follower.
-        goal: See `NodeGoal`.
-        growth: See `NodeGrowth`.
+        goal: See `StorageNodeGoal`.
+        growth: See `ExtraNodeRequest`.
         unavailable: The ids of nodes whose disks cannot be used.
     """
-    kept = _usable_held_nodes(nodes, held)
+    kept = _usable_follower_nodes(nodes, held)
     usable = usable_nodes(nodes, labelled=goal.labelled)
     free = [node for node in usable if node.id not in held and node.id not in unavailable]
     wanted = max(
         goal.count,
-        FOLLOWERS if growth.full else 0,
-        min(growth.count, _needed_node_count(kept) + _STANDBY_NODES),
+        FOLLOWERS if growth.wants_all_useful_nodes else 0,
+        min(growth.wanted_node_count, _needed_node_count(kept) + _MAX_STANDBY_NODES),
     )
     taken: list[Node] = []
     while len(kept) + len(taken) < FOLLOWER_NODES:
@@ -102,25 +102,27 @@ def nodes_to_take(
         needed = [
             node
             for node in free
-            if node.storage
+            if node.storage_label
             or len(have) < wanted
             or (node.region not in covered and _adds_wanted_region(node, growth))
         ]
         if not needed:
             break
-        taken.append(_best_node(needed, have))
+        taken.append(_best_node_to_add(needed, have))
         free.remove(taken[-1])
     return taken
 
 
-def next_goal(nodes: Sequence[Node], held: Collection[str], goal: NodeGoal = EMPTY_NODE_GOAL) -> NodeGoal:
+def updated_node_goal(
+    nodes: Sequence[Node], held: Collection[str], goal: StorageNodeGoal = EMPTY_NODE_GOAL
+) -> StorageNodeGoal:
     """Return the number and kind of storage nodes to keep, after followers have started on new nodes.
 
     The number never shrinks, so raylite replaces a node that it has lost.
     """
-    kept = _usable_held_nodes(nodes, held)
+    kept = _usable_follower_nodes(nodes, held)
     count = max(goal.count, min(len(kept), _needed_node_count(kept)))
-    return NodeGoal(count, goal.labelled or any(node.storage for node in nodes))
+    return StorageNodeGoal(count, goal.labelled or any(node.storage_label for node in nodes))
 
 
 def serving_nodes(nodes: Sequence[Node], held: Collection[str], *, labelled: bool = False) -> list[Node]:
@@ -129,7 +131,7 @@ def serving_nodes(nodes: Sequence[Node], held: Collection[str], *, labelled: boo
     These are the most suitable held nodes of each region. If raylite has no such node, the result is the one node that
     it would take next, or else the held nodes that it should leave.
     """
-    kept = _usable_held_nodes(nodes, held)
+    kept = _usable_follower_nodes(nodes, held)
     regions = dict.fromkeys(node.region for node in kept)
     serving = [
         node
@@ -137,7 +139,7 @@ def serving_nodes(nodes: Sequence[Node], held: Collection[str], *, labelled: boo
         for node in _most_suitable_nodes([one for one in kept if one.region == region])
     ]
     if not serving and (usable := usable_nodes(nodes, labelled=labelled)):
-        return [_best_node(usable, ())]
+        return [_best_node_to_add(usable, ())]
     return serving or _most_suitable_nodes([node for node in nodes if node.id in held])
 
 
@@ -168,7 +170,7 @@ def ranked_node_groups(
     return [[node for node in serving if cost(node) <= level] for level in sorted(set(map(cost, serving)))]
 
 
-def _usable_held_nodes(nodes: Iterable[Node], held: Collection[str]) -> list[Node]:
+def _usable_follower_nodes(nodes: Iterable[Node], held: Collection[str]) -> list[Node]:
     return [node for node in nodes if node.id in held and node.suitability < NodeSuitability.EXCLUDED]
 
 
@@ -181,13 +183,13 @@ def _needed_node_count(nodes: Iterable[Node]) -> int:
     return max(FOLLOWERS, len({node.region for node in nodes}))
 
 
-def _adds_wanted_region(node: Node, growth: NodeGrowth) -> bool:
-    if node.region in growth.regions:
+def _adds_wanted_region(node: Node, growth: ExtraNodeRequest) -> bool:
+    if node.region in growth.wanted_regions:
         return True
-    return node.region != NO_REGION and (growth.full or not node.autoscaled)
+    return node.region != NO_REGION and (growth.wants_all_useful_nodes or not node.autoscaled)
 
 
-def _best_node(candidates: Sequence[Node], have: Sequence[Node]) -> Node:
+def _best_node_to_add(candidates: Sequence[Node], have: Sequence[Node]) -> Node:
     """Return the node that should get the next follower, so that followers are spread over zones and regions.
 
     Ties go to nodes that cost nothing to keep: first workers that are not autoscaled, then the head.

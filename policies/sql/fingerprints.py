@@ -26,7 +26,7 @@ def fingerprint(sql: str) -> str:
 
     In other statements, such as a PRAGMA, a literal can decide what the statement does.
     """
-    return sql if len(sql) > limits.STATS_SQL_CHARACTERS else _cached_fingerprint(sql)
+    return sql if len(sql) > limits.MAX_SQL_CHARACTERS_IN_STATS else _cached_fingerprint(sql)
 
 
 @lru_cache(limits.SQL_CACHE_ENTRIES // 4)

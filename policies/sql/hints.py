@@ -14,29 +14,29 @@ from raylite.policies import limits
 from raylite.policies.lru import SqlCache
 from raylite.policies.query import Mode, Query, Rows, Statement
 from raylite.policies.sql.fingerprints import fingerprint
-from raylite.policies.sql.tokens import main_keyword
+from raylite.policies.sql.tokens import statement_keyword
 
-_READ_MODES: Final = (Mode.RUN, Mode.BATCH)
+_MODES_THAT_MAY_ONLY_READ: Final = (Mode.RUN, Mode.BATCH)
 _READ_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "PRAGMA"})
-_COUNT: Final = re.compile(r"""\bcount["`\]]?\s*(?:\(|--|/\*)""", re.IGNORECASE)
+_COUNT_CALL_PATTERN: Final = re.compile(r"""\bcount["`\]]?\s*(?:\(|--|/\*)""", re.IGNORECASE)
 """Matches every call of count(), even with a quoted name or a comment after the name. A false match is harmless."""
 
-_cached_main_keyword: Final = lru_cache(limits.SQL_CACHE_ENTRIES // 4)(main_keyword)
+_cached_main_keyword: Final = lru_cache(limits.SQL_CACHE_ENTRIES // 4)(statement_keyword)
 
 
 def looks_like_read(query: Query) -> bool:
     """Return whether the query should be tried on a read-only connection first. Only SQLite knows if it writes."""
-    if query.transaction or query.mode not in _READ_MODES:
+    if query.transaction or query.mode not in _MODES_THAT_MAY_ONLY_READ:
         return False
     for statement in query.statements:
         sql = statement.sql
-        is_short = len(sql) <= limits.STATS_SQL_CHARACTERS
-        if (_cached_main_keyword(sql) if is_short else main_keyword(sql)) not in _READ_KEYWORDS:
+        is_short = len(sql) <= limits.MAX_SQL_CHARACTERS_IN_STATS
+        if (_cached_main_keyword(sql) if is_short else statement_keyword(sql)) not in _READ_KEYWORDS:
             return False
     return True
 
 
-class SpeedHints:
+class FastStatementCache:
     """Remembers which statements were fast when they last ran. Bounded and thread-safe.
 
     A statement that has not run yet takes the hint of its fingerprint.
@@ -48,32 +48,34 @@ class SpeedHints:
     """
 
     def __init__(self, capacity: int = limits.SQL_CACHE_ENTRIES, *, exclude_counts: bool = False) -> None:
-        self._fast: SqlCache[bool] = SqlCache(capacity)
-        self._exclude_counts = exclude_counts
+        self._is_fast_by_sql: SqlCache[bool] = SqlCache(capacity)
+        self._treats_count_as_slow = exclude_counts
 
     def is_fast(self, statements: Sequence[Statement]) -> bool:
         """Return whether every statement is known to be fast."""
         for statement in statements:
-            fast = self._fast.get(statement.sql)
-            if not (self._fast.get(fingerprint(statement.sql)) if fast is None else fast):
+            fast = self._is_fast_by_sql.get(statement.sql)
+            if not (self._is_fast_by_sql.get(fingerprint(statement.sql)) if fast is None else fast):
                 return False
         return True
 
-    def record(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
+    def record_durations(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
         """Record how long each statement took. A statement without a result is ignored."""
         for statement, rows in zip(statements, results, strict=False):
             sql = statement.sql
-            fast = rows.meta.duration_ms < limits.QUICK_READ_MS
-            if fast and self._fast.get(sql):
+            fast = rows.meta.duration_ms < limits.FAST_READ_THRESHOLD_MS
+            if fast and self._is_fast_by_sql.get(sql):
                 continue  # The common case. If the entry is evicted, the next run restores it.
             if len(sql) <= limits.CACHED_SQL_CHARACTERS:
-                self._store(sql, fast=fast and not (self._exclude_counts and _COUNT.search(sql)))
+                self._store_hint(
+                    sql, fast=fast and not (self._treats_count_as_slow and _COUNT_CALL_PATTERN.search(sql))
+                )
 
-    def forget(self, statements: Sequence[Statement]) -> None:
+    def mark_slow(self, statements: Sequence[Statement]) -> None:
         """Treat the statements and their fingerprints as slow until a fast run is recorded."""
         for statement in statements:
-            self._store(statement.sql, fast=False)
+            self._store_hint(statement.sql, fast=False)
 
-    def _store(self, sql: str, *, fast: bool) -> None:
-        self._fast.put(fingerprint(sql), fast)
-        self._fast.put(sql, fast)
+    def _store_hint(self, sql: str, *, fast: bool) -> None:
+        self._is_fast_by_sql.put(fingerprint(sql), fast)
+        self._is_fast_by_sql.put(sql, fast)

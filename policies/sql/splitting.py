@@ -25,23 +25,25 @@ EXPORT_START_MARK: Final = "/* raylite export: incomplete without its end mark *
 EXPORT_END_MARK: Final = "/* end of raylite export */"
 """The first and the last line of a SQL export. They are comments, so other programs ignore them."""
 
-_EXPORT_MARK: Final = re.compile(f"{re.escape(EXPORT_START_MARK)}|{re.escape(EXPORT_END_MARK)}")
-_READ_BYTES: Final = 256 << 10
+_EXPORT_MARK_PATTERN: Final = re.compile(f"{re.escape(EXPORT_START_MARK)}|{re.escape(EXPORT_END_MARK)}")
+_READ_BLOCK_BYTES: Final = 256 << 10
 _DUMP_HEADER_CHARACTERS: Final = 1024
 _BLANK_OR_SEMICOLONS: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
-_SQLITE3_DUMP: Final = re.compile(r"(?:/\*[^\n]*\*/\n)*PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;")
+_SQLITE3_DUMP_HEADER_PATTERN: Final = re.compile(
+    r"(?:/\*[^\n]*\*/\n)*PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;"
+)
 _INVALID_UTF8: Final = re.compile(r"[\udc80-\udcff]")
-_LONE_CR: Final = re.compile(r"\r[^\r\n]")
+_LONE_CARRIAGE_RETURN: Final = re.compile(r"\r[^\r\n]")
 _QUOTE_OR_COMMENT: Final = re.compile(
     r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?|/\*.*?(?:\*/|\Z)|--[^\r\n]*+(?P<cr>\r++(?=[^\n]))?""",
     re.DOTALL,
 )
-_CLOSED_TOKENS: Final = re.compile(
+_UP_TO_SEMICOLON_OR_UNCLOSED_TOKEN: Final = re.compile(
     r"""(?>(?:[^;'"`\[/-]++|'[^']*+'|"[^"]*+"|`[^`]*+`|\[[^\]]*+\]|--[^\n]*+\n|/\*.*?\*/|-(?=[^-])|/(?=[^*]))*)""",
     re.DOTALL,
 )
 """Matches up to a semicolon, or up to a quote or comment that the text does not close."""
-_LONG_STATEMENT_WORDS: Final = ("INSERT", "REPLACE")
+_KEYWORDS_WITH_HIGHER_SIZE_LIMIT: Final = ("INSERT", "REPLACE")
 """The first keywords of the statements that may be longer than `SQL_BYTES` in an imported file.
 
 A longer schema statement would be unreadable for other connections.
@@ -53,17 +55,17 @@ class FileStatement(msgspec.Struct, frozen=True):
 
     Attributes:
         sql: The statement with the comments and white space before it.
-        start: The offset of its first keyword in `sql`.
+        keyword_offset: The offset of its first keyword in `sql`.
         line: The line of that keyword, from 1.
-        end: The offset after it in the file, in bytes.
-        is_long: Whether it exceeds `SQL_BYTES`.
+        file_end_offset: The offset after it in the file, in bytes.
+        exceeds_sql_size_limit: Whether it exceeds `SQL_BYTES`.
     """
 
     sql: str
-    start: int
+    keyword_offset: int
     line: int
-    end: int
-    is_long: bool
+    file_end_offset: int
+    exceeds_sql_size_limit: bool
 
 
 def statements(sql: str) -> Iterator[str]:
@@ -88,7 +90,7 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         OSError: The file cannot be read.
     """
     line, end, head, in_export = 1, 0, "", False
-    for number, text in enumerate(_split_blocks(_decode_blocks(file))):
+    for number, text in enumerate(_split_blocks_into_statements(_read_text_blocks(file))):
         sql, size = text if number else text.removeprefix("\ufeff"), _utf8_size(text)
         end += size
         if number < 2:
@@ -96,10 +98,10 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         gap = _BLANK_OR_SEMICOLONS.match(sql)
         start = gap.end() if gap else 0
         first_line = line + _count_line_ends(sql[:start])
-        if not sql.isascii() and _SQLITE3_DUMP.match(head) and _INVALID_UTF8.search(sql):
-            sql = _cast_invalid_strings(sql)
+        if not sql.isascii() and _SQLITE3_DUMP_HEADER_PATTERN.match(head) and _INVALID_UTF8.search(sql):
+            sql = _cast_non_utf8_strings(sql)
             size = _utf8_size(sql)
-        for mark in _EXPORT_MARK.findall(sql, 0, start):
+        for mark in _EXPORT_MARK_PATTERN.findall(sql, 0, start):
             if in_export and mark == EXPORT_START_MARK:
                 raise _truncated_export_error(name, first_line)
             in_export = mark == EXPORT_START_MARK
@@ -109,7 +111,7 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
             and (in_export or (not number and _is_partial_export_start(sql)))
         ):
             raise _truncated_export_error(name, first_line)
-        _check_characters(sql, line, name)
+        _reject_nul_and_invalid_utf8(sql, line, name)
         if size > limits.SQL_BYTES and size > (limit := _statement_size_limit(sql)):
             advice = "Split the statement, or check it for an unclosed quote or comment."
             raise LimitExceeded(f"the statement at line {first_line} of {name}", size, limit, "bytes", advice)
@@ -131,18 +133,18 @@ def _truncated_export_error(name: str, line: int) -> StatementError:
     )
 
 
-def _decode_blocks(file: BinaryIO) -> Iterator[str]:
+def _read_text_blocks(file: BinaryIO) -> Iterator[str]:
     """Yield the file's text in blocks, decoded as UTF-8.
 
     Invalid bytes become lone surrogates, to be reported with their line.
     """
     decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
-    while block := file.read(_READ_BYTES):
+    while block := file.read(_READ_BLOCK_BYTES):
         yield decoder.decode(block)
     yield decoder.decode(b"", final=True)
 
 
-def _split_blocks(blocks: Iterator[str]) -> Iterator[str]:
+def _split_blocks_into_statements(blocks: Iterator[str]) -> Iterator[str]:
     """Yield the SQL statements in these blocks of text.
 
     A statement that is too long is cut off just after the size limit, so that the caller rejects it.
@@ -151,7 +153,7 @@ def _split_blocks(blocks: Iterator[str]) -> Iterator[str]:
     for block in blocks:
         pending += block
         while True:
-            pending, start = _end_comments(pending), 0
+            pending, start = _terminate_comments_at_lone_cr(pending), 0
             while (end := statement_end(pending, start)) is not None:
                 yield pending[start:end]
                 start = end
@@ -176,10 +178,10 @@ def _read_long_statement(text: str, blocks: Iterator[str]) -> tuple[str, str]:
     length, opener = 0, ""
     for block in chain((text,), blocks):
         # The opener puts the scanner back into the quote or comment in which the previous block ended.
-        scanned = _end_comments(opener + block)
+        scanned = _terminate_comments_at_lone_cr(opener + block)
         if opener == "--\r" and scanned.startswith("--\n"):
             parts[-1] = parts[-1][:-1] + "\n"
-        closed = _CLOSED_TOKENS.match(scanned)
+        closed = _UP_TO_SEMICOLON_OR_UNCLOSED_TOKEN.match(scanned)
         stop = closed.end() if closed else 0
         if scanned.startswith(";", stop):
             return "".join([*parts, scanned[len(opener) : stop + 1]]), scanned[stop + 1 :]
@@ -199,7 +201,9 @@ def _shorten_unclosed_token(unclosed: str) -> str:
 
 
 def _statement_size_limit(sql: str) -> int:
-    return limits.FILE_INSERT_BYTES if first_word(sql) in _LONG_STATEMENT_WORDS else limits.SQL_BYTES
+    return (
+        limits.FILE_INSERT_BYTES if first_word(sql) in _KEYWORDS_WITH_HIGHER_SIZE_LIMIT else limits.SQL_BYTES
+    )
 
 
 def _utf8_size(text: str) -> int:
@@ -210,18 +214,18 @@ def _count_line_ends(text: str) -> int:
     return text.count("\n") + (text.count("\r") - text.count("\r\n") if "\r" in text else 0)
 
 
-def _end_comments(sql: str) -> str:
+def _terminate_comments_at_lone_cr(sql: str) -> str:
     """Replace the lone carriage returns that end `--` comments with line feeds. Quoted text is unchanged.
 
     SQLite ends such a comment only at a line feed. In a file with CR line ends, the first comment would hide every
     statement after it.
     """
-    if "--" not in sql or not _LONE_CR.search(sql):
+    if "--" not in sql or not _LONE_CARRIAGE_RETURN.search(sql):
         return sql
     return _QUOTE_OR_COMMENT.sub(lambda token: token[0].replace("\r", "\n") if token["cr"] else token[0], sql)
 
 
-def _cast_invalid_strings(sql: str) -> str:
+def _cast_non_utf8_strings(sql: str) -> str:
     """Rewrite each string that is not valid UTF-8 as a cast of its bytes."""
     parts, start = [], 0
     for token in tokens_of_kinds(sql, TokenKind.STRING):
@@ -232,7 +236,7 @@ def _cast_invalid_strings(sql: str) -> str:
     return "".join([*parts, sql[start:]])
 
 
-def _check_characters(sql: str, line: int, name: str) -> None:
+def _reject_nul_and_invalid_utf8(sql: str, line: int, name: str) -> None:
     if (nul := sql.find("\0")) >= 0:
         raise StatementError(f"line {line + _count_line_ends(sql[:nul])} of {name} contains a NUL character")
     if not sql.isascii() and (invalid := _INVALID_UTF8.search(sql)):

@@ -42,45 +42,51 @@ class Token(NamedTuple):
 
 
 # Every character outside ASCII can be part of a name. The classes are negated because that compiles much faster.
-_NAME_START: Final = r"[^\x00-\x40\x5b-\x5e\x60\x7b-\x7f]"
-_NAME_PART: Final = r"[^\x00-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]"
-_SPACE: Final = r"[ \t\n\f\r\ufeff][ \t\n\v\f\r]*+"
-_COMMENT: Final = r"--[^\n]*+|/\*(?s:.*?)(?:\*/|\Z)"
-_STRING: Final = r"'[^']*+(?>(?:''[^']*+)*)'?"
-_QUOTED_NAME: Final = r'"[^"]*+(?>(?:""[^"]*+)*)"?|`[^`]*+(?>(?:``[^`]*+)*)`?|\[[^\]]*+\]?'
-_WORD: Final = rf"{_NAME_START}{_NAME_PART}*+"
+_IDENTIFIER_FIRST_CHARACTER: Final = r"[^\x00-\x40\x5b-\x5e\x60\x7b-\x7f]"
+_NAME_CHAR: Final = r"[^\x00-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]"
+_WHITESPACE_PATTERN: Final = r"[ \t\n\f\r\ufeff][ \t\n\v\f\r]*+"
+_COMMENT_PATTERN: Final = r"--[^\n]*+|/\*(?s:.*?)(?:\*/|\Z)"
+_STRING_PATTERN: Final = r"'[^']*+(?>(?:''[^']*+)*)'?"
+_QUOTED_NAME_PATTERN: Final = r'"[^"]*+(?>(?:""[^"]*+)*)"?|`[^`]*+(?>(?:``[^`]*+)*)`?|\[[^\]]*+\]?'
+_WORD_PATTERN: Final = rf"{_IDENTIFIER_FIRST_CHARACTER}{_NAME_CHAR}*+"
 _TOKEN_PATTERNS: Final = {
-    TokenKind.COMMENT: _COMMENT,
-    TokenKind.STRING: _STRING,
+    TokenKind.COMMENT: _COMMENT_PATTERN,
+    TokenKind.STRING: _STRING_PATTERN,
     TokenKind.BLOB: r"[xX]'[^']*+'?",
-    TokenKind.QUOTED_NAME: _QUOTED_NAME,
-    TokenKind.NUMBER: rf"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-][0-9])?{_NAME_PART}*+",
+    TokenKind.QUOTED_NAME: _QUOTED_NAME_PATTERN,
+    TokenKind.NUMBER: rf"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-][0-9])?{_NAME_CHAR}*+",
     # SQLite accepts Tcl's variable syntax, as in $a::b(c).
-    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_NAME_PART}(?>(?:{_NAME_PART}|::)*)(?:\([^ \t-\r)]*+\)?)?",
-    TokenKind.WORD: _WORD,
+    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_NAME_CHAR}(?>(?:{_NAME_CHAR}|::)*)(?:\([^ \t-\r)]*+\)?)?",
+    TokenKind.WORD: _WORD_PATTERN,
     TokenKind.SYMBOL: r"(?s:.)",
 }
-_KINDS_BY_GROUP: Final = dict(enumerate(_TOKEN_PATTERNS, 1))
-_TOKEN: Final = re.compile("|".join([_SPACE, *(f"({pattern})" for pattern in _TOKEN_PATTERNS.values())]))
-_BLANK: Final = rf"(?>(?:{_SPACE}|{_COMMENT})*)"
-BLANK_OR_SEMICOLONS_PATTERN: Final = rf"(?>(?:{_SPACE}|;|{_COMMENT})*)"
+_TOKEN_KINDS_BY_REGEX_GROUP: Final = dict(enumerate(_TOKEN_PATTERNS, 1))
+_ANY_TOKEN_PATTERN: Final = re.compile(
+    "|".join([_WHITESPACE_PATTERN, *(f"({pattern})" for pattern in _TOKEN_PATTERNS.values())])
+)
+_WHITESPACE_OR_COMMENTS_PATTERN: Final = rf"(?>(?:{_WHITESPACE_PATTERN}|{_COMMENT_PATTERN})*)"
+BLANK_OR_SEMICOLONS_PATTERN: Final = rf"(?>(?:{_WHITESPACE_PATTERN}|;|{_COMMENT_PATTERN})*)"
 """A regular expression for any sequence of white space, comments and semicolons."""
 _BLANK_OR_SEMICOLONS: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
-_FIRST_WORD: Final = re.compile(rf"{BLANK_OR_SEMICOLONS_PATTERN}({_WORD})?")
-_CREATE_OR_EXPLAIN: Final = re.compile(rf"{_BLANK}(?ai:CREATE|EXPLAIN)")
-_TRIGGER_END: Final = re.compile(rf"{_BLANK}(?ai:END){_BLANK};")
+_FIRST_WORD: Final = re.compile(rf"{BLANK_OR_SEMICOLONS_PATTERN}({_WORD_PATTERN})?")
+_CREATE_OR_EXPLAIN: Final = re.compile(rf"{_WHITESPACE_OR_COMMENTS_PATTERN}(?ai:CREATE|EXPLAIN)")
+_TRIGGER_END: Final = re.compile(
+    rf"{_WHITESPACE_OR_COMMENTS_PATTERN}(?ai:END){_WHITESPACE_OR_COMMENTS_PATTERN};"
+)
 _TEMP_KEYWORDS: Final = frozenset({"TEMP", "TEMPORARY"})
-_TRIGGER_SYNTAX: Final = _TEMP_KEYWORDS | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
+_TRIGGER_DETECTION_TOKENS: Final = _TEMP_KEYWORDS | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
 # To skip quoted text, it is enough to read a doubled quote as the end of one token and the start of the next.
 _QUOTED_TEXT: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
-_UP_TO_LAST_TOKEN: Final = re.compile(rf"""(?>(?:{_BLANK}(?:[^'"`\[/-]++|{_QUOTED_TEXT}|[/-]))*)""")
+_UP_TO_LAST_TOKEN: Final = re.compile(
+    rf"""(?>(?:{_WHITESPACE_OR_COMMENTS_PATTERN}(?:[^'"`\[/-]++|{_QUOTED_TEXT}|[/-]))*)"""
+)
 
 
 def tokens(sql: str, start: int = 0, *, comments: bool = False) -> Iterator[Token]:
     """Yield the tokens from offset `start` on. White space is left out, and so are comments unless requested."""
-    for match in _TOKEN.finditer(sql, start):
+    for match in _ANY_TOKEN_PATTERN.finditer(sql, start):
         if match.lastindex is not None:
-            kind = _KINDS_BY_GROUP[match.lastindex]
+            kind = _TOKEN_KINDS_BY_REGEX_GROUP[match.lastindex]
             if comments or kind is not TokenKind.COMMENT:
                 yield Token(kind, match[0], match.start())
 
@@ -99,10 +105,10 @@ def _compile_token_finder(kinds: tuple[TokenKind, ...]) -> re.Pattern[str]:
         f"(?!{'|'.join(_TOKEN_PATTERNS[kind] for kind in kinds)})(?:{'|'.join(_TOKEN_PATTERNS.values())})"
     )
     wanted = "|".join(f"({_TOKEN_PATTERNS[kind]})" for kind in kinds)
-    return re.compile(rf"(?>(?:{_SPACE}|{unwanted})*)(?:{wanted}|\Z)")
+    return re.compile(rf"(?>(?:{_WHITESPACE_PATTERN}|{unwanted})*)(?:{wanted}|\Z)")
 
 
-def quoted(name: str) -> str:
+def quote_identifier(name: str) -> str:
     """Return the name as a quoted SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
@@ -120,7 +126,7 @@ def is_empty_sql(sql: str) -> bool:
     return _BLANK_OR_SEMICOLONS.fullmatch(sql) is not None
 
 
-def trimmed(sql: str) -> str:
+def strip_trailing_comments(sql: str) -> str:
     """Return the text without its trailing comments and white space."""
     match = _UP_TO_LAST_TOKEN.match(sql)
     return match[0].rstrip() if match else ""
@@ -135,14 +141,14 @@ def first_word(sql: str) -> str:
 def _compile_symbol_finder(symbols: str) -> re.Pattern[str]:
     """Compile a pattern that matches up to the next of `symbols` outside quotes and comments, which is its group 1."""
     plain = rf"""[^{symbols}'"`\[/-]++"""
-    return re.compile(rf"(?>(?:{plain}|{_QUOTED_TEXT}|{_COMMENT}|[/-])*)([{symbols}])")
+    return re.compile(rf"(?>(?:{plain}|{_QUOTED_TEXT}|{_COMMENT_PATTERN}|[/-])*)([{symbols}])")
 
 
 _NEXT_PARENTHESIS: Final = _compile_symbol_finder("()")
 _NEXT_SEMICOLON: Final = _compile_symbol_finder(";")
 
 
-def main_keyword(sql: str) -> str:
+def statement_keyword(sql: str) -> str:
     """Return the keyword that gives a statement's kind, such as SELECT, or "". A leading WITH clause is skipped."""
     word = first_word(sql)
     if word != "WITH":
@@ -178,5 +184,5 @@ def _creates_trigger(sql: str, start: int) -> bool:
     words = (token.text.upper() for token in tokens(sql, start))
     word = next(words, "")
     if word == "EXPLAIN":
-        word = next((word for word in words if word in _TRIGGER_SYNTAX), "")
+        word = next((word for word in words if word in _TRIGGER_DETECTION_TOKENS), "")
     return word == "CREATE" and next((word for word in words if word not in _TEMP_KEYWORDS), "") == "TRIGGER"

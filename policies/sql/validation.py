@@ -16,13 +16,13 @@ from raylite.policies.query import Dialect, Mode, Query, Value
 
 _MIN_INTEGER: Final = -(1 << 63)
 _MAX_INTEGER: Final = (1 << 63) - 1
-_CACHED_VALUE_BYTES: Final = 64 << 10
-_NUMBERS_AND_NULL: Final = frozenset({float, bool, type(None)})
+_MAX_CACHED_VALUE_BYTES: Final = 64 << 10
+_ALWAYS_VALID_TYPES: Final = frozenset({float, bool, type(None)})
 _STRING_AND_BLOB_TYPES: Final = (str, bytes)
-_BULK_CHECKED_TYPES: Final = _NUMBERS_AND_NULL | {int, str}
+_BULK_CHECKED_TYPES: Final = _ALWAYS_VALID_TYPES | {int, str}
 
 
-def check(query: Query) -> None:
+def validate_query(query: Query) -> None:
     """Raise `Invalid` if the query exceeds a limit or has a value that SQLite cannot store."""
     count = len(query.statements)
     if query.mode is Mode.BATCH:
@@ -42,12 +42,12 @@ def check(query: Query) -> None:
     limit = limits.SCRIPT_BYTES if script else limits.SQL_BYTES
     for statement in query.statements:
         sql = statement.sql
-        size = len(sql) if sql.isascii() else _utf8_bytes(sql)
+        size = len(sql) if sql.isascii() else _utf8_size(sql)
         if size < 0:
             raise StatementError(
                 "the SQL cannot be encoded as UTF-8, because it contains a lone surrogate",
                 1,
-                _first_surrogate(sql),
+                _first_surrogate_index(sql),
             )
         if size > limit:
             advice = "Split the statement, or bind large values as parameters."
@@ -61,7 +61,7 @@ def check(query: Query) -> None:
             if script:
                 raise ParameterError("a script cannot have bound parameters")
         if query.mode is Mode.MANY:
-            _check_rows(statement.rows, query.dialect)
+            _check_parameter_rows(statement.rows, query.dialect)
 
 
 def are_params_cacheable(params: Sequence[Value]) -> bool:
@@ -70,12 +70,12 @@ def are_params_cacheable(params: Sequence[Value]) -> bool:
     SQLite keeps the bound values in memory until the statement runs again.
     """
     for one in params:  # noqa: SIM110 - a generator would take twice as long
-        if isinstance(one, _STRING_AND_BLOB_TYPES) and len(one) > _CACHED_VALUE_BYTES:
+        if isinstance(one, _STRING_AND_BLOB_TYPES) and len(one) > _MAX_CACHED_VALUE_BYTES:
             return False
     return True
 
 
-def _check_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
+def _check_parameter_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
     """Validate the parameter rows of `run_many`: all at once, and then one by one only if some value is unusual."""
     if not rows:
         raise ParameterError("run_many() needs at least one row of parameters")
@@ -101,13 +101,13 @@ def _check_params(params: Sequence[Value], dialect: Dialect) -> None:
     for position, value in enumerate(params, 1):
         if type(value) is int and _MIN_INTEGER <= value <= _MAX_INTEGER:
             continue
-        if value.__class__ not in _NUMBERS_AND_NULL:
-            problem = _value_error(value, position, dialect)
+        if value.__class__ not in _ALWAYS_VALID_TYPES:
+            problem = _error_if_invalid_value(value, position, dialect)
             if problem is not None:
                 raise problem
 
 
-def _value_error(value: object, position: int, dialect: Dialect) -> Invalid | None:
+def _error_if_invalid_value(value: object, position: int, dialect: Dialect) -> Invalid | None:
     where = f"parameter {position}"
     if isinstance(value, int):
         return (
@@ -120,14 +120,14 @@ def _value_error(value: object, position: int, dialect: Dialect) -> Invalid | No
     if isinstance(value, float):
         return None
     if isinstance(value, bytes):
-        return _size_error(where, len(value))
+        return _error_if_too_large(where, len(value))
     if not isinstance(value, str):
         kind = type(value).__name__
         return ParameterError(f"{where}: unsupported type {kind}; expected None, int, float, str or bytes")
-    size = len(value) if value.isascii() else _utf8_bytes(value)
+    size = len(value) if value.isascii() else _utf8_size(value)
     if size < 0:
         return ParameterError(
-            f"{where}: the lone surrogate at index {_first_surrogate(value)} cannot be encoded as UTF-8"
+            f"{where}: the lone surrogate at index {_first_surrogate_index(value)} cannot be encoded as UTF-8"
         )
     if "\0" in value and dialect is not Dialect.D1:
         at = value.index("\0")
@@ -135,10 +135,10 @@ def _value_error(value: object, position: int, dialect: Dialect) -> Invalid | No
             f"{where}: the string contains a NUL character at index {at}, where SQLite's text functions would stop; "
             "bind the value as bytes instead"
         )
-    return _size_error(where, size)
+    return _error_if_too_large(where, size)
 
 
-def _size_error(where: str, size: int) -> LimitExceeded | None:
+def _error_if_too_large(where: str, size: int) -> LimitExceeded | None:
     if size <= limits.VALUE_BYTES:
         return None
     return LimitExceeded(where, size, limits.VALUE_BYTES, "bytes", "Split the value across several rows.")
@@ -148,12 +148,12 @@ def _describe_integer(value: int) -> str:
     return str(value) if abs(value) < 1 << 128 else f"an integer of {value.bit_length()} bits"
 
 
-def _utf8_bytes(text: str) -> int:
+def _utf8_size(text: str) -> int:
     try:
         return len(text.encode())
     except UnicodeEncodeError:
         return -1
 
 
-def _first_surrogate(text: str) -> int:
+def _first_surrogate_index(text: str) -> int:
     return next(index for index, character in enumerate(text) if "\ud800" <= character <= "\udfff")

@@ -7,14 +7,14 @@ from collections.abc import Callable
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import RegistryMethods
-from raylite.actors.ports.rpc import ActorCall, remote
+from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, NotAllowed, ParameterError, Unavailable
 from raylite.policies.placement.draining import find_node
 from raylite.policies.status import DrainStatus
-from raylite.policies.system import REGISTRY
+from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router import backends
-from raylite.router.client.catalogue import call_registry_with_retries, check_str
+from raylite.router.client.catalogue import call_registry_with_retries, check_is_string
 from raylite.router.client.lifecycle import init, is_local
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
@@ -91,7 +91,9 @@ async def poll_drain_status(call: ActorCall, last: DrainStatus, deadline: float)
     while boottime() < deadline:
         await asyncio.sleep(min(limits.DRAIN_CHECK_SECONDS, deadline - boottime()))
         try:
-            status = await remote(RegistryMethods, call, REGISTRY).drain_status(last.node)
+            status = await make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME).drain_status(
+                last.node
+            )
         except Unavailable as error:  # the registry itself may be moving
             state = f"{last.summary} ({error.summary})"
             continue
@@ -102,8 +104,8 @@ async def poll_drain_status(call: ActorCall, last: DrainStatus, deadline: float)
 
 
 def _resolve_node_id(node: str) -> str:
-    check_str(node, "the node")
+    check_is_string(node, "the node")
     init()
     if is_local():
         raise NotAllowed("draining a node of a `raylite.local()` system", "Such a system has no Ray nodes.")
-    return find_node(node, background.run(backends.ray().node_names()))
+    return find_node(node, background.run(backends.ray_backend().node_names()))

@@ -6,21 +6,23 @@ from collections.abc import Callable, Sequence
 
 from raylite.actors.ports.actors import PrimaryMethods
 from raylite.actors.ports.listing import list_databases
-from raylite.actors.ports.rpc import remote
+from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
 from raylite.policies.rebuilt import RebuiltDatabase
-from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, follower_number, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, follower_number, primary_name
 from raylite.router import backends
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
 
-Progress = Callable[[int, int], None]
+DatabaseProgressCallback = Callable[[int, int], None]
 """A progress callback. It is called with the number of finished databases and the total."""
 
 
-def replace_follower(follower: str, other: str = "", progress: Progress | None = None) -> dict[str, str]:
+def replace_follower(
+    follower: str, other: str = "", progress: DatabaseProgressCallback | None = None
+) -> dict[str, str]:
     """Replace a follower in every database, one database at a time. Return the new member by database name.
 
     The result omits the databases of which the follower was no member. Writes continue meanwhile, and a new member that
@@ -40,31 +42,37 @@ def replace_follower(follower: str, other: str = "", progress: Progress | None =
     for name in (follower, other or follower):
         _check_follower_name(name)
     databases = background.run(_databases_of_follower(follower))
-    return _replace_in_databases([(name, follower) for name in databases], other, progress)
+    return _replace_follower_in_databases([(name, follower) for name in databases], other, progress)
 
 
-def rebalance(progress: Progress | None = None) -> dict[str, str]:
+def rebalance(progress: DatabaseProgressCallback | None = None) -> dict[str, str]:
     """Add followers on all usable nodes, and spread each database's followers over the nodes, one move at a time.
 
     Return the new members by database name. Raises as `replace_follower` does.
     """
-    for follower in background.run(process.peers.registry(limits.START_SECONDS).take_nodes(), seconds=None):
-        background.run(process.peers.call(follower, "endpoint", seconds=limits.START_SECONDS), seconds=None)
-    crowded = background.run(process.peers.registry(limits.START_SECONDS).crowded())
-    return _replace_in_databases(
+    for follower in background.run(
+        process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).expand_to_more_nodes(), seconds=None
+    ):
+        background.run(
+            process.peers.call(follower, "endpoint", seconds=limits.ACTOR_START_TIMEOUT_SECONDS), seconds=None
+        )
+    crowded = background.run(
+        process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).find_colocated_followers()
+    )
+    return _replace_follower_in_databases(
         [(name, one) for name, followers in crowded.items() for one in followers], "", progress
     )
 
 
-def _replace_in_databases(
-    work: Sequence[tuple[str, str]], other: str, progress: Progress | None
+def _replace_follower_in_databases(
+    work: Sequence[tuple[str, str]], other: str, progress: DatabaseProgressCallback | None
 ) -> dict[str, str]:
     """Replace the follower of each (database, follower) pair. Return the new members, or raise the first error."""
     replaced: dict[str, str] = {}
     failures: list[Error] = []
     for index, (name, follower) in enumerate(work, 1):
         try:
-            newcomer = background.run(_replace_in_database(name, follower, other), seconds=None)
+            newcomer = background.run(_replace_follower_in_database(name, follower, other), seconds=None)
         except DatabaseNotFound:  # it was deleted meanwhile
             pass
         except Error as error:
@@ -98,18 +106,18 @@ def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
     for one in gone:
         _check_follower_name(one)
     return background.run(
-        process.peers.registry(limits.RECOVERY_SECONDS).recover(name, tuple(gone)), seconds=None
+        process.peers.registry(limits.RECOVERY_TIMEOUT_SECONDS).recover(name, tuple(gone)), seconds=None
     )
 
 
 async def _databases_of_follower(follower: str) -> list[str]:
     """Return the names of all databases of which the follower may be a member, the catalogue first."""
-    overview = await process.peers.registry(limits.START_SECONDS).overview()
+    overview = await process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
     # The overview omits a replaced follower whose node is gone.
-    if follower not in overview.actors and follower not in await backends.ray().followers():
+    if follower not in overview.actors and follower not in await backends.ray_backend().follower_names():
         raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
-    entries = await list_databases(process.peers.call, seconds=limits.START_SECONDS)
-    affected = [one for one in entries if not one.asleep or _is_member(one, follower)]
+    entries = await list_databases(process.peers.call, seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
+    affected = [one for one in entries if not one.is_hibernating or _is_member(one, follower)]
     return [
         REGISTRY_DATABASE,
         *(one.name for one in affected if one.members),
@@ -120,12 +128,12 @@ def _is_member(entry: DatabaseEntry, follower: str) -> bool:
     return entry.members is not None and any(one.follower == follower for one in entry.members.all_members)
 
 
-async def _replace_in_database(name: str, follower: str, other: str) -> str:
-    primary = REGISTRY if name == REGISTRY_DATABASE else primary_name(name)
-    if primary != REGISTRY:
+async def _replace_follower_in_database(name: str, follower: str, other: str) -> str:
+    primary = REGISTRY_ACTOR_NAME if name == REGISTRY_DATABASE else primary_name(name)
+    if primary != REGISTRY_ACTOR_NAME:
         await process.peers.registry().wake(name)
-    seconds = limits.FOLLOWER_REPLACEMENT_SECONDS + limits.CALL_SECONDS
-    return await remote(PrimaryMethods, process.peers.call, primary, seconds).replace_follower(
+    seconds = limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
+    return await make_actor_proxy(PrimaryMethods, process.peers.call, primary, seconds).replace_follower(
         follower, other
     )
 

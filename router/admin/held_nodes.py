@@ -26,4 +26,4 @@ def held_nodes() -> NodeReport:
         ```
     """
     init()
-    return NodeReport() if is_local() else background.run(backends.ray().node_report())
+    return NodeReport() if is_local() else background.run(backends.ray_backend().node_report())

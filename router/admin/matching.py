@@ -14,17 +14,17 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import OutcomeUnknown, ParameterError, StorageFull, Unauthorized, Unavailable
 from raylite.router.client import api
-from raylite.router.client.catalogue import PAGE_DATABASES
+from raylite.router.client.catalogue import DATABASES_PER_PAGE
 from raylite.router.execution.background import background
 
 T = TypeVar("T")
 
-RETRY_SECONDS: Final = 60.0
+RETRY_DEADLINE_SECONDS: Final = 60.0
 """The time after an operation's first attempt beyond which `with_retries` starts no retry.
 
 It is longer than a failover, and than the restart of a host actor that is full of databases.
 """
-BACKOFF: Final = Backoff(0.1, 5.0)
+RETRY_BACKOFF: Final = Backoff(0.1, 5.0)
 
 
 def is_pattern(text: str) -> bool:
@@ -32,9 +32,11 @@ def is_pattern(text: str) -> bool:
     return any(character in text for character in "*?[")
 
 
-async def count_matches(pattern: str) -> int:
+async def count_matching_databases(pattern: str) -> int:
     """Return the number of matching databases, or raise `ParameterError` if there is none."""
-    total = (await api.database_page(pattern, "", 1)).total if pattern else 0  # the registry reads "" as "*"
+    total = (
+        (await api.database_page(pattern, "", 1)).total_matches if pattern else 0
+    )  # the registry reads "" as "*"
     if not total:
         raise ParameterError(
             f"no database matches the pattern {pattern!r}", "See `raylite list` for existing databases."
@@ -47,7 +49,7 @@ async def matching_databases(
 ) -> AsyncGenerator[DatabaseEntry]:
     """Yield the matching databases whose names sort after `after` and not after `last`, in order."""
     while True:
-        entries = (await api.database_page(pattern, after, PAGE_DATABASES)).entries
+        entries = (await api.database_page(pattern, after, DATABASES_PER_PAGE)).entries
         if not entries:
             return
         for entry in entries:
@@ -91,21 +93,21 @@ async def map_databases(
 async def with_retries(attempt: Callable[[], Awaitable[T]]) -> T:
     """Run an idempotent operation, and retry it with backoff after a transient error or an unknown outcome."""
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + RETRY_SECONDS
+    deadline = loop.time() + RETRY_DEADLINE_SECONDS
     for failures in count():
         try:
             return await attempt()
         except (StorageFull, Unauthorized):  # these need an operator
             raise
         except (Unavailable, OutcomeUnknown):
-            seconds = BACKOFF.delay(failures, machine.here.random())
+            seconds = RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
             if loop.time() + seconds > deadline:
                 raise
         await asyncio.sleep(seconds)
     raise AssertionError("unreachable: the deadline ends the loop")
 
 
-def blocking(results: AsyncGenerator[T]) -> Generator[T]:
+def iterate_blocking(results: AsyncGenerator[T]) -> Generator[T]:
     """Iterate over an asynchronous generator from synchronous code, by running it on the background event loop.
 
     This function has no timeout, so each step of the generator must have its own.
@@ -127,4 +129,4 @@ def blocking(results: AsyncGenerator[T]) -> Generator[T]:
             yield found[0]
     finally:
         with contextlib.suppress(OutcomeUnknown):
-            background.run(close(), limits.CLOSE_SECONDS)
+            background.run(close(), limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)

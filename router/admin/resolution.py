@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import PrimaryMethods, RegistryMethods
-from raylite.actors.ports.rpc import ActorCall, remote
+from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.errors import NotPrimary, Unavailable, Unreachable
-from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, primary_name
 
 
 async def resolve(call: ActorCall, name: str, *, take_cold_storage: bool) -> list[str]:
@@ -24,12 +24,12 @@ async def resolve(call: ActorCall, name: str, *, take_cold_storage: bool) -> lis
         name: The database, or `_registry` for the catalogue.
         take_cold_storage: Also continue an archive that ends in another history.
     """
-    actor = REGISTRY if name == REGISTRY_DATABASE else primary_name(name)
+    actor = REGISTRY_ACTOR_NAME if name == REGISTRY_DATABASE else primary_name(name)
     registry, primary = (
-        remote(RegistryMethods, call, REGISTRY),
-        remote(PrimaryMethods, call, actor, limits.RECOVERY_SECONDS),
+        make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME),
+        make_actor_proxy(PrimaryMethods, call, actor, limits.RECOVERY_TIMEOUT_SECONDS),
     )
-    if actor != REGISTRY:
+    if actor != REGISTRY_ACTOR_NAME:
         await registry.wake(name)
     followers: tuple[str, ...] = ()
     with suppress(Unavailable):  # the catalogue itself may be the database that cannot open
@@ -37,14 +37,14 @@ async def resolve(call: ActorCall, name: str, *, take_cold_storage: bool) -> lis
         followers = tuple(one for one in overview.actors if one.startswith("follower:"))
 
     async def retried(request: Callable[[], Awaitable[list[str]]]) -> list[str]:
-        deadline = boottime() + limits.START_SECONDS
+        deadline = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
         while True:
             try:
                 return await request()
             except (NotPrimary, Unreachable):  # the primary may be restarting
                 if boottime() >= deadline:
                     raise
-                await asyncio.sleep(limits.RETRY_SECONDS)
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
-    done = await retried(lambda: primary.resolve_followers(followers))
-    return [*done, *await retried(lambda: primary.resolve_cold_storage(take_cold_storage))]
+    done = await retried(lambda: primary.resolve_follower_conflicts(followers))
+    return [*done, *await retried(lambda: primary.resolve_cold_storage_conflict(take_cold_storage))]

@@ -7,7 +7,7 @@ import cloudpickle
 from raylite.actors.ports import rpc
 from raylite.actors.ports.actors import RoutingMethods
 from raylite.policies.routing import RoutingPolicy
-from raylite.policies.system import ROUTING
+from raylite.policies.system import ROUTING_ACTOR_NAME
 from raylite.router.client.lifecycle import init
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
@@ -39,4 +39,6 @@ def set_routing_policy(policy: RoutingPolicy | None) -> None:
     """
     init()
     pickled = b"" if policy is None else cloudpickle.dumps(policy)
-    background.run(rpc.remote(RoutingMethods, process.peers.call, ROUTING).set_policy(pickled))
+    background.run(
+        rpc.make_actor_proxy(RoutingMethods, process.peers.call, ROUTING_ACTOR_NAME).set_policy(pickled)
+    )

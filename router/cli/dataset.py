@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from importlib.resources import files
 from io import StringIO
 
-SCHEMA = """\
+DEMO_SCHEMA_SQL = """\
 CREATE TABLE countries (
     code TEXT PRIMARY KEY,
     name TEXT NOT NULL,

@@ -24,15 +24,15 @@ from rich.table import Table
 from rich.text import Text
 
 from raylite.actors.cluster import ray_calls
-from raylite.actors.ports.rpc import remote
+from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseExists, Error
-from raylite.policies.status import ActorStatus, FileCheck
+from raylite.policies.status import ActorStatus, DatabaseFileCheck
 from raylite.router.cli import dataset
 from raylite.router.cli.printing import progress
-from raylite.router.cli.printing.progress import steps
-from raylite.router.cli.printing.wording import counted
+from raylite.router.cli.printing.progress import step_spinner
+from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.client import api
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.sessions import AsyncSession
@@ -41,19 +41,21 @@ from raylite.router.execution.results import Meta
 
 CLIENTS_PER_REGION = 2
 WRITE_INTERVAL_SECONDS = 0.02
-FINAL_CHECK_SECONDS = 30.0
+FILE_CHECK_TIMEOUT_SECONDS = 30.0
 """How long the demo waits for the primary and the replicas to reach the same bookmark."""
-REPLICA_START_SECONDS = 180.0
-CREATE_HANDOFFS_SQL = "CREATE TABLE IF NOT EXISTS handoffs (region TEXT, client INTEGER, n INTEGER, at REAL)"
-WRITE = "INSERT INTO handoffs VALUES (?, ?, ?, ?)"
-READ = "SELECT count(*) AS seen FROM handoffs WHERE region = ? AND client = ? AND n = ?"
+REPLICA_START_TIMEOUT_SECONDS = 180.0
+CREATE_DEMO_TABLE_SQL = (
+    "CREATE TABLE IF NOT EXISTS handoffs (region TEXT, client INTEGER, n INTEGER, at REAL)"
+)
+INSERT_ROW_SQL = "INSERT INTO handoffs VALUES (?, ?, ?, ?)"
+FIND_ROW_SQL = "SELECT count(*) AS seen FROM handoffs WHERE region = ? AND client = ? AND n = ?"
 
 
-class Client:
+class DemoClient:
     """A demo client that writes in one region and reads each write in that region and in another."""
 
     def __init__(self, number: int, here: AsyncDatabase, there: AsyncDatabase, tally: DemoCounts) -> None:
-        self.number, self.here, self.there, self.counts = number, here, there, tally
+        self.client_id, self.here, self.other_region_database, self.counts = number, here, there, tally
 
     async def run(self, until: float) -> None:
         """Write rows and read them back in both regions until the monotonic time `until`."""
@@ -68,26 +70,33 @@ class Client:
 
     async def _write_and_read(self, n: int) -> None:
         tally, session = self.counts, self.here.with_session()
-        await self._write(session, n)
-        tally.handed_on += 1
-        fresh, marked = self.there.with_session(), self.there.with_session(session.bookmark)
-        tally.stale_reads_without_bookmark += not await self._sees_row(self.there, fresh, n)
-        tally.stale_reads_with_bookmark += not await self._sees_row(self.there, marked, n)
-        tally.stale_own_reads += not await self._sees_row(self.here, session, n)
+        await self._insert_row(session, n)
+        tally.completed_writes += 1
+        fresh, marked = (
+            self.other_region_database.with_session(),
+            self.other_region_database.with_session(session.bookmark),
+        )
+        tally.stale_reads_without_bookmark += not await self._is_row_visible(
+            self.other_region_database, fresh, n
+        )
+        tally.stale_reads_with_bookmark += not await self._is_row_visible(
+            self.other_region_database, marked, n
+        )
+        tally.stale_reads_of_own_writes += not await self._is_row_visible(self.here, session, n)
 
-    async def _write(self, session: AsyncSession, n: int) -> None:
+    async def _insert_row(self, session: AsyncSession, n: int) -> None:
         began = time.perf_counter()
-        statement = session.prepare(WRITE).bind(self.here.region, self.number, n, time.time())
+        statement = session.prepare(INSERT_ROW_SQL).bind(self.here.region, self.client_id, n, time.time())
         result = await statement.run()
-        self.counts.write_ms[self.here.region].append(1000 * (time.perf_counter() - began))
-        self.counts.served(self.here.region, result.meta)
+        self.counts.write_latencies_ms[self.here.region].append(1000 * (time.perf_counter() - began))
+        self.counts.count_served_query(self.here.region, result.meta)
 
-    async def _sees_row(self, database: AsyncDatabase, session: AsyncSession, n: int) -> bool:
+    async def _is_row_visible(self, database: AsyncDatabase, session: AsyncSession, n: int) -> bool:
         began = time.perf_counter()
-        result = await session.prepare(READ).bind(self.here.region, self.number, n).all()
-        self.counts.read_ms[database.region].append(1000 * (time.perf_counter() - began))
+        result = await session.prepare(FIND_ROW_SQL).bind(self.here.region, self.client_id, n).all()
+        self.counts.read_latencies_ms[database.region].append(1000 * (time.perf_counter() - began))
         self.counts.reads_by_replicas += not result.meta.served_by_primary
-        self.counts.served(database.region, result.meta)
+        self.counts.count_served_query(database.region, result.meta)
         return result.results[0]["seen"] == 1
 
 
@@ -101,18 +110,20 @@ def run(
     as_json: bool,
 ) -> int:
     """Run the demo. Return 0 if every guarantee held and replicas served their share of the reads, and otherwise 1."""
-    console = progress.problems if as_json else progress.console
+    console = progress.stderr_console if as_json else progress.console
     with tempfile.TemporaryDirectory(prefix="raylite-demo-") as folder:
-        with steps("raylite demo") as step:
+        with step_spinner("raylite demo") as step:
             step(f"starting a cluster with the regions {', '.join(regions)}")
             api.init(data_dir=data_dir or folder, regions=list(regions), wan=wan)
         try:
-            return background.run(_run(console, file, tuple(regions), seconds, wan=wan, as_json=as_json))
+            return background.run(
+                _run_workload_and_report(console, file, tuple(regions), seconds, wan=wan, as_json=as_json)
+            )
         finally:
             api.shutdown()
 
 
-async def _run(
+async def _run_workload_and_report(
     console: Console,
     file: Path | None,
     regions: tuple[str, ...],
@@ -121,25 +132,26 @@ async def _run(
     wan: bool,
     as_json: bool,
 ) -> int:
-    with steps("raylite demo") as step:
+    with step_spinner("raylite demo") as step:
         step("creating the database")
         name = await _create_demo_database()
         databases = [await api.connect_async(name, region=region) for region in regions]
         step("loading data")
         loaded = await _load_demo_data(databases[0], file)
-        await databases[0].prepare(CREATE_HANDOFFS_SQL).run()
+        await databases[0].prepare(CREATE_DEMO_TABLE_SQL).run()
         step("waiting for a replica in each region")
         await _await_replicas(databases[0], set(regions))
     console.print(
-        f"Loaded {counted(loaded, 'row')}. Running {CLIENTS_PER_REGION} clients in each region: {', '.join(regions)}."
+        f"Loaded {count_with_noun(loaded, 'row')}. Running {CLIENTS_PER_REGION} "
+        f"clients in each region: {', '.join(regions)}."
     )
     tally = await _run_clients(console, databases, seconds)
     info = await databases[0].info()
     copies = await _check_database_files([one.actor for one in info.actors])
-    failings = tally.failings(wan=wan) + _file_check_failures(copies, 1 + len(regions))
+    failings = tally.failure_messages(wan=wan) + _file_check_failures(copies, 1 + len(regions))
     if as_json:
         print(format_json_report(tally, info.actors, copies, failings))
-    report(console, tally, info.actors, copies)
+    print_report(console, tally, info.actors, copies)
     for failing in failings:
         console.print(failing, style="bold red")
     if not failings:
@@ -161,7 +173,7 @@ async def _create_demo_database() -> str:
 async def _load_demo_data(database: AsyncDatabase, file: Path | None) -> int:
     if file is not None:
         return (await database.import_file(file)).changes
-    await database.exec(dataset.SCHEMA)
+    await database.exec(dataset.DEMO_SCHEMA_SQL)
     countries, cities = dataset.countries(), dataset.cities()
     await database.batch([database.prepare(dataset.INSERT_COUNTRY).bind(*row) for row in countries])
     await database.batch([database.prepare(dataset.INSERT_CITY).bind(*row) for row in cities])
@@ -171,12 +183,12 @@ async def _load_demo_data(database: AsyncDatabase, file: Path | None) -> int:
 async def _await_replicas(database: AsyncDatabase, regions: set[str]) -> None:
     """Wait for the replicas, which start slowly on a busy machine. The later checks report any that are missing."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(REPLICA_START_SECONDS):
+        async with asyncio.timeout(REPLICA_START_TIMEOUT_SECONDS):
             while True:
                 info = await database.info()
                 if regions <= {one.region for one in info.actors if one.confirm_lag_ms is not None}:
                     return
-                await asyncio.sleep(limits.RETRY_SECONDS)
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
 
 async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], seconds: float) -> DemoCounts:
@@ -184,37 +196,40 @@ async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], sec
     tally = DemoCounts(tuple(one.region for one in databases))
     following = [*databases[1:], databases[0]]
     pairs = [pair for pair in zip(databases, following, strict=True) for _ in range(CLIENTS_PER_REGION)]
-    clients = [Client(number, here, there, tally) for number, (here, there) in enumerate(pairs)]
+    clients = [DemoClient(number, here, there, tally) for number, (here, there) in enumerate(pairs)]
     until = time.monotonic() + seconds
-    with Live(live(tally), console=console, transient=True, refresh_per_second=4) as view:
+    with Live(render_live_tables(tally), console=console, transient=True, refresh_per_second=4) as view:
         running = asyncio.gather(*(client.run(until) for client in clients))
         while not running.done():
             await asyncio.wait([running], timeout=0.25)
-            view.update(live(tally))
+            view.update(render_live_tables(tally))
         await running
     return tally
 
 
-async def _check_database_files(actors: Sequence[str]) -> list[FileCheck]:
+async def _check_database_files(actors: Sequence[str]) -> list[DatabaseFileCheck]:
     """Check the integrity and digest of the primary's and replicas' files, once all are at the same bookmark.
 
     An actor whose check raises an error is left out of the result.
 
     Writes have stopped, so every healthy replica catches up.
     """
-    copies: list[FileCheck] = []
-    async with asyncio.timeout(FINAL_CHECK_SECONDS):
+    copies: list[DatabaseFileCheck] = []
+    async with asyncio.timeout(FILE_CHECK_TIMEOUT_SECONDS):
         while True:
             # A replica has the same method as a primary.
-            checks = [remote(Primary, ray_calls.call, actor, FINAL_CHECK_SECONDS).check() for actor in actors]
+            checks = [
+                make_actor_proxy(Primary, ray_calls.call, actor, FILE_CHECK_TIMEOUT_SECONDS).check()
+                for actor in actors
+            ]
             found = await asyncio.gather(*checks, return_exceptions=True)
-            copies = [one for one in found if isinstance(one, FileCheck)]
+            copies = [one for one in found if isinstance(one, DatabaseFileCheck)]
             if len({one.bookmark for one in copies}) == 1:
                 return copies
-            await asyncio.sleep(limits.RETRY_SECONDS)
+            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
 
-def _file_check_failures(copies: Sequence[FileCheck], expected: int) -> list[str]:
+def _file_check_failures(copies: Sequence[DatabaseFileCheck], expected: int) -> list[str]:
     """Return a message for each primary or replica that is missing, corrupt or different from the others."""
     found = [f"{one.actor} is corrupt: {'; '.join(one.problems)}" for one in copies if one.problems]
     if len(copies) != expected:
@@ -224,44 +239,54 @@ def _file_check_failures(copies: Sequence[FileCheck], expected: int) -> list[str
     return found
 
 
-def _success_message(tally: DemoCounts, copies: Sequence[FileCheck]) -> str:
+def _success_message(tally: DemoCounts, copies: Sequence[DatabaseFileCheck]) -> str:
     return (
-        f"All checks passed for {counted(tally.handed_on, 'write')}. Every session read its own write. "
+        f"All checks passed for {count_with_noun(tally.completed_writes, 'write')}. Every session read its own write. "
         f"Reads from another region: {tally.stale_reads_without_bookmark:,} stale "
         "without the bookmark, 0 stale with the bookmark. "
         f"All {len(copies)} copies of the database are intact and identical."
     )
 
 
-def live(tally: DemoCounts) -> RenderableType:
+def render_live_tables(tally: DemoCounts) -> RenderableType:
     """Render the tables of stale reads and latencies that are shown while the demo runs."""
-    return Group(_guarantees_table(tally), _latency_table(tally))
+    return Group(_stale_reads_table(tally), _latency_table(tally))
 
 
-def report(
-    console: Console, tally: DemoCounts, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck]
+def print_report(
+    console: Console, tally: DemoCounts, statuses: Sequence[ActorStatus], copies: Sequence[DatabaseFileCheck]
 ) -> None:
     """Print the demo's tables of stale reads, latencies, replication lag and database file checks."""
     console.print(
-        _guarantees_table(tally), _latency_table(tally), _lag_table(statuses), _file_check_table(copies)
+        _stale_reads_table(tally), _latency_table(tally), _lag_table(statuses), _file_check_table(copies)
     )
 
 
 def format_json_report(
-    tally: DemoCounts, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck], failings: Sequence[str]
+    tally: DemoCounts,
+    statuses: Sequence[ActorStatus],
+    copies: Sequence[DatabaseFileCheck],
+    failings: Sequence[str],
 ) -> str:
     """Return the demo's report as JSON."""
     facts = {
         "holds": not failings,
         "failings": failings,
-        "handed_on": tally.handed_on,
+        "handed_on": tally.completed_writes,
         "reads_by_replicas": tally.reads_by_replicas,
         "stale_without_bookmark": tally.stale_reads_without_bookmark,
         "stale_with_bookmark": tally.stale_reads_with_bookmark,
-        "stale_own_writes": tally.stale_own_reads,
-        "queries": {f"{region} by {server}": count for (region, server), count in tally.queries.items()},
-        "write_ms_median": {region: statistics.median(found) for region, found in tally.write_ms.items()},
-        "read_ms_median": {region: statistics.median(found) for region, found in tally.read_ms.items()},
+        "stale_own_writes": tally.stale_reads_of_own_writes,
+        "queries": {
+            f"{region} by {server}": count
+            for (region, server), count in tally.queries_by_region_and_server.items()
+        },
+        "write_ms_median": {
+            region: statistics.median(found) for region, found in tally.write_latencies_ms.items()
+        },
+        "read_ms_median": {
+            region: statistics.median(found) for region, found in tally.read_latencies_ms.items()
+        },
         "confirm_lag_ms": {one.region: one.confirm_lag_ms for one in statuses if one.role == "replica"},
         "copies": [
             {"actor": one.actor, "bookmark": one.bookmark, "digest": one.digest, "problems": one.problems}
@@ -272,19 +297,21 @@ def format_json_report(
     return json.dumps(facts, indent=2)
 
 
-def _guarantees_table(tally: DemoCounts) -> Table:
+def _stale_reads_table(tally: DemoCounts) -> Table:
     table = Table("reader", "reads", "stale reads", title="Reading a row immediately after it was written")
     table.add_row(
-        "the writer's own session", str(tally.handed_on), _colored_stale_count(tally.stale_own_reads)
+        "the writer's own session",
+        str(tally.completed_writes),
+        _colored_stale_count(tally.stale_reads_of_own_writes),
     )
     table.add_row(
         "another region, without the writer's bookmark",
-        str(tally.handed_on),
+        str(tally.completed_writes),
         str(tally.stale_reads_without_bookmark),
     )
     table.add_row(
         "another region, with the writer's bookmark",
-        str(tally.handed_on),
+        str(tally.completed_writes),
         _colored_stale_count(tally.stale_reads_with_bookmark),
     )
     return table
@@ -300,11 +327,16 @@ def _latency_table(tally: DemoCounts) -> Table:
     )
     for region in tally.regions:
         served = [
-            (server, count) for (caller, server), count in sorted(tally.queries.items()) if caller == region
+            (server, count)
+            for (caller, server), count in sorted(tally.queries_by_region_and_server.items())
+            if caller == region
         ]
         who = ", ".join(f"{server}: {count}" for server, count in served)
         table.add_row(
-            region, _format_median(tally.write_ms[region]), _format_median(tally.read_ms[region]), who
+            region,
+            _format_median(tally.write_latencies_ms[region]),
+            _format_median(tally.read_latencies_ms[region]),
+            who,
         )
     return table
 
@@ -321,7 +353,7 @@ def _lag_table(statuses: Sequence[ActorStatus]) -> Table:
     return table
 
 
-def _file_check_table(copies: Sequence[FileCheck]) -> Table:
+def _file_check_table(copies: Sequence[DatabaseFileCheck]) -> Table:
     table = Table(
         "actor", "bookmark", "pages", "digest", "integrity", title="Check of the primary and the replicas"
     )
@@ -339,27 +371,30 @@ class DemoCounts:
 
     def __init__(self, regions: tuple[str, ...]) -> None:
         self.regions = regions
-        self.queries: Counter[tuple[str, str]] = Counter()
-        self.write_ms: defaultdict[str, list[float]] = defaultdict(list)
-        self.read_ms: defaultdict[str, list[float]] = defaultdict(list)
-        self.handed_on = self.reads_by_replicas = 0
-        self.stale_own_reads = self.stale_reads_without_bookmark = self.stale_reads_with_bookmark = 0
+        self.queries_by_region_and_server: Counter[tuple[str, str]] = Counter()
+        self.write_latencies_ms: defaultdict[str, list[float]] = defaultdict(list)
+        self.read_latencies_ms: defaultdict[str, list[float]] = defaultdict(list)
+        self.completed_writes = self.reads_by_replicas = 0
+        self.stale_reads_of_own_writes = self.stale_reads_without_bookmark = (
+            self.stale_reads_with_bookmark
+        ) = 0
         self.errors: Counter[str] = Counter()
 
-    def failings(self, *, wan: bool) -> list[str]:
+    def failure_messages(self, *, wan: bool) -> list[str]:
         """Return a message for each violated guarantee, and for each guarantee that the run failed to exercise."""
         found = [
-            f"{counted(count, 'query', 'queries')} failed: {error}" for error, count in self.errors.items()
+            f"{count_with_noun(count, 'query', 'queries')} failed: {error}"
+            for error, count in self.errors.items()
         ]
-        if not self.handed_on:
+        if not self.completed_writes:
             return [*found, "No client completed a write, so consistency was not tested."]
-        if self.stale_own_reads:
-            found.append(f"Sessions that did not see their own write: {self.stale_own_reads:,}.")
+        if self.stale_reads_of_own_writes:
+            found.append(f"Sessions that did not see their own write: {self.stale_reads_of_own_writes:,}.")
         if self.stale_reads_with_bookmark:
             found.append(
                 f"Reads that were stale despite the writer's bookmark: {self.stale_reads_with_bookmark:,}."
             )
-        reads = sum(map(len, self.read_ms.values()))
+        reads = sum(map(len, self.read_latencies_ms.values()))
         if 2 * self.reads_by_replicas < reads:
             found.append(
                 f"Replicas served only {self.reads_by_replicas} of {reads} reads, so they were lagging or not running. "
@@ -372,7 +407,7 @@ class DemoCounts:
             )
         return found
 
-    def served(self, region: str, meta: Meta) -> None:
+    def count_served_query(self, region: str, meta: Meta) -> None:
         """Count a query under the primary or replica that served it."""
         server = "primary" if meta.served_by_primary else f"replica {meta.served_by_region}"
-        self.queries[region, server] += 1
+        self.queries_by_region_and_server[region, server] += 1

@@ -29,4 +29,4 @@ class _FileOrDash(click.Path):
 
 
 INPUT_FILE: Final = _FileOrDash(is_input=True)
-OUTPUT: Final = _FileOrDash(is_input=False)
+OUTPUT_FILE: Final = _FileOrDash(is_input=False)

@@ -48,7 +48,7 @@ EXIT_STATUSES: Final = {
 }
 
 
-class RootGroup(Group):
+class RootCommandGroup(Group):
     """The top-level command, which turns raylite's errors into a line on standard error and an exit status."""
 
     def invoke(self, ctx: click.Context) -> object:
@@ -57,12 +57,12 @@ class RootGroup(Group):
             with uv_run.skip_environment_copy():
                 return super().invoke(ctx)
         except Error as error:
-            output.problem(error)
+            output.print_error(error)
             sys.exit(EXIT_INVALID_REQUEST if isinstance(error, Invalid) else EXIT_FAILED)
 
 
 @click.group(
-    cls=RootGroup,
+    cls=RootCommandGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
     sections=HELP_SECTIONS,
     definitions={"Exit status": EXIT_STATUSES},

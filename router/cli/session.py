@@ -14,26 +14,26 @@ from raylite.actors.cluster import gateways, head_status, nodes, ray_calls, rest
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.nodes import ActorLocation
 from raylite.actors.host.host import Host
-from raylite.actors.ports.listing import fetch_page
-from raylite.actors.ports.rpc import remote
+from raylite.actors.ports.listing import fetch_database_page
+from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.actors.registry.registry import Registry
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import RANGES, changed_settings
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.head import HeadStatus
-from raylite.policies.hosting import HOST_PREFIX, is_primary_or_replica
+from raylite.policies.hosting import HOST_NAME_PREFIX, is_primary_or_replica
 from raylite.policies.placement.node_report import NodeReport
-from raylite.policies.placement.replication import Replication
+from raylite.policies.placement.replication import ReplicationSetting
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.restarts import Restart
 from raylite.policies.status import ActorStatus, DrainStatus, QueryInFlight, Restored, Verified
-from raylite.policies.system import REGISTRY
+from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router.admin.followers import rebalance, recover, replace_follower
 from raylite.router.cli.migrations import migrations
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.progress import reserve_stdout, steps, transfer_progress
+from raylite.router.cli.printing.progress import reserve_stdout, step_spinner, transfer_progress
 from raylite.router.client import api
 from raylite.router.client.admin import fetch_actor_statuses
 from raylite.router.client.database import DatabaseInfo, running_actors
@@ -52,12 +52,12 @@ class SystemStatus(msgspec.Struct, frozen=True):
         tolerated_nodes: How many arbitrary nodes can be lost without losing a quorum.
         asleep: The number of hibernating databases.
         homes: The location of each actor, by name.
-        crowded: See `Overview`.
+        crowded: See `SystemOverview`.
         settings: The settings that differ from their defaults.
-        hosted: See `Overview`.
-        guests: The hosted primaries and replicas that `CliSession.sample_activity` sampled, by host.
-        starting: The replicas among `missing` whose process has not started.
-        drains: See `Overview`.
+        hosted: See `SystemOverview`.
+        guests: The hosted primaries and replicas that `CliSession.status_with_load_sample` sampled, by host.
+        starting_replicas: The replicas among `missing` whose process has not started.
+        drains: See `SystemOverview`.
         head: The status of Ray's head node, or None without Ray. It does not affect `is_healthy`.
         restarts: The recent restarts of actors, newest first. They do not affect `is_healthy`.
     """
@@ -101,8 +101,8 @@ class CliSession:
     def joined(cls, data_dir: Path | None) -> Generator[CliSession]:
         """Join the running system of this data directory. Raise `Unreachable` if none is running."""
         with reserve_stdout():
-            with steps("Connecting to raylite"):
-                api.join_running(data_dir)
+            with step_spinner("Connecting to raylite"):
+                api.join_running_system(data_dir)
             try:
                 yield cls()
             finally:
@@ -110,40 +110,44 @@ class CliSession:
 
     def system(self) -> SystemStatus:
         """Return the status of the system and of all its actors."""
-        return background.run(self._system())
+        return background.run(self._fetch_system_status())
 
-    def sample_activity(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
+    def status_with_load_sample(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
         """Return the system's status, with a sample of the hosted primaries and replicas.
 
         The sample has each host's busiest guests that match `pattern`, and those of the databases in `names`.
         """
-        return background.run(self._sample_activity(pattern, tuple(names)))
+        return background.run(self._fetch_status_with_load_sample(pattern, tuple(names)))
 
-    def queries(self) -> list[QueryInFlight]:
+    def running_queries(self) -> list[QueryInFlight]:
         """Return the running queries of all primaries and replicas, longest-running first. Each is listed once."""
         return background.run(self._fetch_running_queries())
 
-    def cancel(self, number: int) -> QueryInFlight:
+    def cancel_query(self, number: int) -> QueryInFlight:
         """Cancel a query and return its description. Raise `QueryNotFound` if it is not running."""
         return background.run(self._cancel_query(number))
 
-    def create(self, name: str, location: str, replication: str, placement: str = "auto") -> DatabaseEntry:
+    def create_database(
+        self, name: str, location: str, replication: str, placement: str = "auto"
+    ) -> DatabaseEntry:
         """Create a database, after checking that the regions for its replicas exist."""
-        for region in Replication.parse(replication).regions:
+        for region in ReplicationSetting.parse(replication).regions:
             background.run(check_region(api.settings(), region))
         work = api.create_database(name, location_hint=location, replication=replication, placement=placement)
         return background.run(work)
 
-    def page(self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False) -> DatabasePage:
+    def database_page(
+        self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False
+    ) -> DatabasePage:
         """Return the databases whose names match a GLOB pattern, at most `limit` if it is set. See `Registry.page`."""
-        work = fetch_page(ray_calls.call, pattern, after=after, limit=limit, awake=awake)
+        work = fetch_database_page(ray_calls.call, pattern, after=after, limit=limit, awake=awake)
         return background.run(work)
 
     def set_placement(self, name: str, placement: str) -> None:
         """Set whether a database runs in dedicated actors or in shared hosts."""
         background.run(background.run(api.connect_async(name)).set_placement(placement))
 
-    def delete(self, name: str) -> None:
+    def delete_database(self, name: str) -> None:
         """Delete a database."""
         try:
             api.delete_database(name)
@@ -151,11 +155,11 @@ class CliSession:
             error.advice = "See `raylite list` for existing databases."
             raise
 
-    def info(self, name: str) -> DatabaseInfo:
+    def database_info(self, name: str) -> DatabaseInfo:
         """Return the details of a database and the status of its actors."""
         return api.connect(name).info()
 
-    def starting(self, info: DatabaseInfo) -> tuple[str, ...]:
+    def starting_replicas(self, info: DatabaseInfo) -> tuple[str, ...]:
         """Return the dedicated replicas of a database whose process has not started."""
         missing = set(running_actors(info)) - {one.actor for one in info.actors}
         return (
@@ -164,7 +168,7 @@ class CliSession:
             else ()
         )
 
-    def exists(self, name: str) -> bool:
+    def database_exists(self, name: str) -> bool:
         """Return whether a database has this name."""
         try:
             api.connect(name)
@@ -180,48 +184,48 @@ class CliSession:
             if not create:
                 raise
         database = api.connect(name, create=True, region=region)
-        output.note(f"Created the database {name!r}.")
+        output.print_note(f"Created the database {name!r}.")
         return database
 
     def restore(self, name: str, moment: str) -> Restored:
         """Restore a database to a timestamp or bookmark."""
         database = api.connect(name)
-        with steps(f"Restoring {name}"):
+        with step_spinner(f"Restoring {name}"):
             return database.restore(moment)
 
     def fork(self, name: str, new: str, moment: str | None) -> DatabaseInfo:
         """Create a database from the current or an earlier state of another one."""
         database = api.connect(name)
-        with steps(f"Forking {name}"):
+        with step_spinner(f"Forking {name}"):
             made = database.fork(new, moment)
             made.prepare("SELECT 1").all()  # wait until the new database serves queries
             return made.info()
 
-    def verify(self, name: str) -> Verified:
+    def verify_database(self, name: str) -> Verified:
         """Compare a live database with a copy that is restored from cold storage."""
         database = api.connect(name)
-        with steps(f"Verifying {name}"):
+        with step_spinner(f"Verifying {name}"):
             return database.verify()
 
     def replace_follower(self, follower: str, other: str) -> dict[str, str]:
         """Replace a follower in all databases. Return the replacement, by database."""
-        with steps(f"Replacing {follower}") as step:
+        with step_spinner(f"Replacing {follower}") as step:
             return replace_follower(follower, other, lambda done, of: step(f"{done} of {of} databases"))
 
-    def rebalance(self) -> dict[str, str]:
+    def rebalance_followers(self) -> dict[str, str]:
         """Replace a database's followers where several share a node. Return the new followers, by database."""
-        with steps("Moving followers") as step:
+        with step_spinner("Moving followers") as step:
             return rebalance(lambda done, of: step(f"{done} of {of} moves"))
 
-    def recover(self, name: str, gone: Sequence[str]) -> RebuiltDatabase:
+    def recover_database(self, name: str, gone: Sequence[str]) -> RebuiltDatabase:
         """Rebuild a database that has lost its quorum."""
-        with steps(f"Recovering {name}"):
+        with step_spinner(f"Recovering {name}"):
             return recover(name, gone)
 
     def time_travel_info(self, name: str, timestamp: str | None) -> dict[str, object]:
         """Return the bookmark of the current state or of a timestamp, and the oldest state that can be restored."""
         database = api.connect(name)
-        with steps(f"Looking up restore points of {name}"):
+        with step_spinner(f"Looking up restore points of {name}"):
             span = database.span()
             bookmark = span.newest if timestamp is None else database.at(timestamp).bookmark
         return {"bookmark": bookmark, "oldest": span.oldest, "oldest_time": format_time_us(span.oldest_us)}
@@ -241,12 +245,12 @@ class CliSession:
                         applied.append(one.name)
         except (Error, KeyboardInterrupt):
             if applied:
-                output.note(f"These migrations were applied and stay applied: {', '.join(applied)}")
+                output.print_note(f"These migrations were applied and stay applied: {', '.join(applied)}")
             raise
         return applied
 
     async def _pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
-        return await migrations.pending(await api.connect_async(name), folder)
+        return await migrations.find_pending_migrations(await api.connect_async(name), folder)
 
     async def _apply_migration(
         self, name: str, migration: migrations.Migration, progress: ProgressCallback
@@ -254,53 +258,67 @@ class CliSession:
         return await migrations.apply(await api.connect_async(name), migration, progress)
 
     async def _fetch_running_queries(self) -> list[QueryInFlight]:
-        overview = await remote(Registry, ray_calls.call, REGISTRY, limits.START_SECONDS).overview()
-        copies = [one for one in overview.actors if is_primary_or_replica(one) or one.startswith(HOST_PREFIX)]
-        asked = [remote(Service, ray_calls.call, one, limits.STATUS_SECONDS).queries() for one in copies]
+        overview = await make_actor_proxy(
+            Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
+        ).overview()
+        copies = [
+            one for one in overview.actors if is_primary_or_replica(one) or one.startswith(HOST_NAME_PREFIX)
+        ]
+        asked = [
+            make_actor_proxy(ActorService, ray_calls.call, one, limits.STATUS_TIMEOUT_SECONDS).queries()
+            for one in copies
+        ]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         found = [one for answer in answers if not isinstance(answer, BaseException) for one in answer]
         # A forwarded query is listed twice. Keep the entry of the actor that runs it, which is the younger one.
-        runs = {one.number or id(one): one for one in sorted(found, key=attrgetter("seconds"), reverse=True)}
+        runs = {
+            one.query_id or id(one): one for one in sorted(found, key=attrgetter("seconds"), reverse=True)
+        }
         return [*runs.values()]
 
     async def _cancel_query(self, number: int) -> QueryInFlight:
         for one in await self._fetch_running_queries():
-            if one.number == number:
-                await remote(Service, ray_calls.call, one.actor).cancel(number)
+            if one.query_id == number:
+                await make_actor_proxy(ActorService, ray_calls.call, one.actor).cancel(number)
                 return one
         raise QueryNotFound(f"{number:x}")
 
-    async def _system(self) -> SystemStatus:
-        overview = await remote(Registry, ray_calls.call, REGISTRY, limits.START_SECONDS).overview()
-        actors = (*overview.actors, *await gateways.all_names())
+    async def _fetch_system_status(self) -> SystemStatus:
+        overview = await make_actor_proxy(
+            Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
+        ).overview()
+        actors = (*overview.actors, *await gateways.list_gateway_names())
         statuses = await fetch_actor_statuses(actors, ray_calls.call)
         answered = {one.actor for one in statuses}
         missing = tuple(one for one in actors if one not in answered)
         homes = await run_head_request(nodes.actor_locations)
-        running = await run_head_request(system.running_settings)
+        running = await run_head_request(system.running_system_settings)
         on_ray = nodes.is_connected()
         changed = changed_settings(running.config) if running else {}
         return SystemStatus(
             statuses,
             missing,
-            overview.tolerated_nodes,
-            overview.asleep,
+            overview.tolerated_node_losses,
+            overview.hibernating_database_count,
             homes,
-            overview.crowded,
+            overview.followers_share_nodes,
             changed,
-            overview.hosted,
-            nodes=await run_head_request(nodes.report) if on_ray else NodeReport(),
+            overview.hosted_database_count,
+            nodes=await run_head_request(nodes.report_held_nodes) if on_ray else NodeReport(),
             starting=_starting_replicas(missing, homes),
             drains=overview.drains,
-            head=await run_head_request(head_status.read) if on_ray else None,
+            head=await run_head_request(head_status.read_head_status) if on_ray else None,
             restarts=await run_head_request(restart_history.read) if on_ray else (),
         )
 
-    async def _sample_activity(self, pattern: str, names: tuple[str, ...]) -> SystemStatus:
-        found = await self._system()
+    async def _fetch_status_with_load_sample(self, pattern: str, names: tuple[str, ...]) -> SystemStatus:
+        found = await self._fetch_system_status()
         hosts = [one.actor for one in found.actors if one.role == "host"]
         asked = [
-            remote(Host, ray_calls.call, one, limits.STATUS_SECONDS).busiest(pattern, names) for one in hosts
+            make_actor_proxy(Host, ray_calls.call, one, limits.STATUS_TIMEOUT_SECONDS).busiest_actor_statuses(
+                pattern, names
+            )
+            for one in hosts
         ]
         answers = zip(hosts, await asyncio.gather(*asked, return_exceptions=True), strict=True)
         guests = {host: answer for host, answer in answers if not isinstance(answer, BaseException)}

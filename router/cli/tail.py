@@ -11,7 +11,7 @@ import msgspec
 
 from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid
-from raylite.policies.features.feed import fold_table_name
+from raylite.policies.features.feed import casefold_table_name
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.progress import console
@@ -22,7 +22,7 @@ from raylite.router.execution.results import Row
 from raylite.router.features.feed.filter import NOW_CURSOR, TableFilter
 from raylite.router.features.feed.reader import Change
 
-_PIPE_CHECK_SECONDS: Final = 1.0
+_CLOSED_PIPE_CHECK_SECONDS: Final = 1.0
 """The interval at which an idle `raylite tail` checks whether the reader of its output pipe has exited."""
 
 
@@ -31,17 +31,19 @@ def print_changes(
 ) -> None:
     """Print changes until the feed ends, the user interrupts, or the reader of the pipe has gone."""
     file, chosen = console.file, TableFilter(tables)
-    line = _json_line if as_json or not file.isatty() else _text_line
+    line = _format_change_as_json if as_json or not file.isatty() else _format_change_as_text
     session, printed = database.with_session("first-primary"), after or ""
     if (info := database.change_feed()).tables:
-        recorded = {fold_table_name(name) for name in info.tables}
-        for name in (one for one in tables if fold_table_name(one) not in recorded):
-            output.note(f"The feed does not record the table {name!r} now. Add --enable to record it.")
+        recorded = {casefold_table_name(name) for name in info.tables}
+        for name in (one for one in tables if casefold_table_name(one) not in recorded):
+            output.print_note(f"The feed does not record the table {name!r} now. Add --enable to record it.")
     if after == NOW_CURSOR:
         after = printed = info.cursor or ""
-    feed = session.changes(after or None, follow=follow, idle_timeout=_PIPE_CHECK_SECONDS if follow else None)
+    feed = session.changes(
+        after or None, follow=follow, idle_timeout=_CLOSED_PIPE_CHECK_SECONDS if follow else None
+    )
     try:
-        while not _has_lost_reader(file) and ((change := next(feed, None)) is not None or follow):
+        while not _is_pipe_reader_gone(file) and ((change := next(feed, None)) is not None or follow):
             for passed in chosen.apply([] if change is None else [change]):
                 print(line(passed), file=file, flush=True)
             printed = chosen.cursor or printed
@@ -50,18 +52,18 @@ def print_changes(
             os.dup2(nowhere.fileno(), file.fileno())
     except (KeyboardInterrupt, Error) as error:
         if printed and not isinstance(error, Invalid):
-            output.note(f"To continue, run the command with --after {printed}")
+            output.print_note(f"To continue, run the command with --after {printed}")
         if isinstance(error, Error):
             raise
 
 
-def _has_lost_reader(file: IO[str]) -> bool:
+def _is_pipe_reader_gone(file: IO[str]) -> bool:
     with contextlib.suppress(OSError):  # the file has no descriptor
-        return machine.here.has_lost_reader(file.fileno())
+        return machine.current_machine.is_other_end_closed(file.fileno())
     return False
 
 
-def _json_line(change: Change) -> str:
+def _format_change_as_json(change: Change) -> str:
     return _format_json(msgspec.structs.asdict(change))
 
 
@@ -76,7 +78,7 @@ def _format_json(value: object) -> str:
     return json_value(value)
 
 
-def _text_line(change: Change) -> str:
+def _format_change_as_text(change: Change) -> str:
     if change.op == "gap":
         details = "changes are missing, because the table was not recorded for a while"
     elif change.op == "schema":

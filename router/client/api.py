@@ -7,9 +7,9 @@ from raylite.router.client.catalogue import (
     list_databases,
     undelete_database,
 )
-from raylite.router.client.connecting import connect, connect_async, open_entry
+from raylite.router.client.connecting import connect, connect_async, open_catalogue_entry
 from raylite.router.client.in_process import Running, local
-from raylite.router.client.lifecycle import init, is_local, join_running, settings, shutdown
+from raylite.router.client.lifecycle import init, is_local, join_running_system, settings, shutdown
 
 __all__ = [
     "Running",
@@ -20,10 +20,10 @@ __all__ = [
     "delete_database",
     "init",
     "is_local",
-    "join_running",
+    "join_running_system",
     "list_databases",
     "local",
-    "open_entry",
+    "open_catalogue_entry",
     "settings",
     "shutdown",
     "undelete_database",

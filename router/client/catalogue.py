@@ -20,7 +20,7 @@ from raylite.router.client.runtime import client_region
 from raylite.router.execution.background import background
 
 T = TypeVar("T")
-PAGE_DATABASES: Final = 500
+DATABASES_PER_PAGE: Final = 500
 """The number of databases that a client fetches from the registry in one request, and keeps in memory at a time."""
 
 
@@ -45,14 +45,14 @@ def list_databases(pattern: str = "*") -> list[str]:
         assert raylite.list_databases("tenant-*") == []
         ```
     """
-    check_str(pattern, "the pattern")
+    check_is_string(pattern, "the pattern")
     init()
     return background.run(_matching_names(pattern)) if pattern else []  # the registry reads "" as "*"
 
 
 async def _matching_names(pattern: str) -> list[str]:
     names: list[str] = []
-    while entries := (await database_page(pattern, names[-1] if names else "", PAGE_DATABASES)).entries:
+    while entries := (await database_page(pattern, names[-1] if names else "", DATABASES_PER_PAGE)).entries:
         names += [entry.name for entry in entries]
     return names
 
@@ -70,7 +70,7 @@ async def create_database(
     mode = PlacementMode.parse(placement)
     near = client_region(await system_settings_async())
     with outcome_unknown_if_unreachable(name):
-        return await process.peers.registry(limits.START_SECONDS).create(
+        return await process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).create(
             name, location_hint, near, replication, "", None, "", mode.value
         )
 
@@ -97,11 +97,11 @@ def delete_database(name: str, *, missing_ok: bool = False) -> None:
         assert "scratch" not in raylite.list_databases()
         ```
     """
-    check_str(name, "the database's name")
+    check_is_string(name, "the database's name")
     init()
     try:
         with outcome_unknown_if_unreachable(name):
-            background.run(process.peers.registry(limits.START_SECONDS).delete(name))
+            background.run(process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).delete(name))
     except DatabaseNotFound:
         if not missing_ok:
             raise
@@ -120,7 +120,7 @@ def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
     """
     init()
     with outcome_unknown_if_unreachable(new_name or name):
-        seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
+        seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
         return background.run(process.peers.registry(seconds).undelete(name, new_name))
 
 
@@ -135,7 +135,7 @@ async def find_database(
     return await call_registry_with_retries(lambda registry: registry.lookup(name))
 
 
-def check_str(value: object, what: str) -> None:
+def check_is_string(value: object, what: str) -> None:
     """Raise `ParameterError` if a name or pattern is not a string."""
     if not isinstance(value, str):
         raise ParameterError(f"{what} must be a str, not {type(value).__name__}")
@@ -144,15 +144,15 @@ def check_str(value: object, what: str) -> None:
 async def call_registry_with_retries(ask: Callable[[RegistryMethods], Awaitable[T]]) -> T:
     """Make an idempotent call to the registry. Retry while the registry or its followers restart."""
     config = process.settings.config if process.settings else DEFAULT_CONFIG
-    quorum_seconds = min(config.query_seconds, limits.START_SECONDS)
+    quorum_seconds = min(config.query_seconds, limits.ACTOR_START_TIMEOUT_SECONDS)
     began = time.monotonic()
-    deadline = began + limits.START_SECONDS
+    deadline = began + limits.ACTOR_START_TIMEOUT_SECONDS
     while True:
         left = deadline - time.monotonic()
         try:
             return await ask(process.peers.registry(max(0.1, left)))
         except (Unreachable, NoQuorum) as error:
-            patience = quorum_seconds if isinstance(error, NoQuorum) else limits.START_SECONDS
+            patience = quorum_seconds if isinstance(error, NoQuorum) else limits.ACTOR_START_TIMEOUT_SECONDS
             if time.monotonic() >= began + patience:
                 raise
-            await asyncio.sleep(limits.RETRY_SECONDS)
+            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)

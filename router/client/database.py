@@ -12,10 +12,10 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.feed import Alteration
+from raylite.policies.features.feed import FeedSettingsChange
 from raylite.policies.features.transfer import ImportCommitted, TransferFormat
 from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.hosting import PlacementMode
@@ -34,16 +34,16 @@ from raylite.router.client.sessions import (
 from raylite.router.client.statements import AsyncPast, AsyncStatement, run_batch
 from raylite.router.execution.askers import PrimaryAsker
 from raylite.router.execution.conversion import Bindable
-from raylite.router.execution.parameters import checked_statement, timeout_seconds
+from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.router.execution.results import Result, TimedAnswer, results_of
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.features.feed.settings import alter_feed, retention_alteration, validate_table_names
+from raylite.router.features.feed.settings import alter_feed, build_retention_alteration, validate_table_names
 from raylite.router.features.files import loading
 from raylite.router.features.files.tables.formats import choose_export_format
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
 from raylite.router.features.files.transfer.common import Exported, ImportedFile, ProgressCallback, Step
 from raylite.router.features.files.transfer.exporting import Exporter
-from raylite.router.features.files.transfer.formats import Selection, choose_export_kind
+from raylite.router.features.files.transfer.formats import DumpSelection, choose_database_export_format
 from raylite.router.features.files.transfer.importing import Importer
 from raylite.router.features.vectors import indexes as vector_indexes
 from raylite.router.query.router import Router
@@ -94,7 +94,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs on the primary. See `Database.prepare`."""
-        return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql))
+        return AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
@@ -143,7 +143,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         See `Database.run_transaction`.
         """
         return await run_transaction(
-            self.transaction, work, timeout_seconds(timeout, self.seconds, self._router.config)
+            self.transaction, work, resolve_timeout_seconds(timeout, self.seconds, self._router.config)
         )
 
     async def at(self, moment: Moment, *, anywhere: bool = False) -> AsyncPast:
@@ -190,7 +190,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     ) -> Exported:
         """Export the database, or one table, to a file. See `Database.export`."""
         tables = tables if table is None else (*tables, table)
-        target, chosen = Path(fspath(path)), Selection(tuple(tables), schema, data)
+        target, chosen = Path(fspath(path)), DumpSelection(tuple(tables), schema, data)
         table_format = choose_export_format(
             target, kind, schema=schema, data=data, escape_formulas=escape_formulas
         )
@@ -198,13 +198,15 @@ class AsyncDatabase(AsyncDatabaseOrSession):
             return await loading.export_table(
                 self._asker, target, tables, table_format, escape_formulas, progress, timeout
             )
-        form = choose_export_kind(target, kind)
-        if form is TransferFormat.SQLITE and chosen != Selection():
+        form = choose_database_export_format(target, kind)
+        if form is TransferFormat.SQLITE and chosen != DumpSelection():
             raise ParameterError(
                 "the `tables`, `schema` and `data` options apply only to SQL exports",
                 "Omit these options, or export to a .sql file.",
             )
-        stop = Stop(timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config))
+        stop = CancellationToken(
+            resolve_timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config)
+        )
         bookmark = await self._latest_bookmark(min(max(stop.seconds_left, 0.001), self.seconds))
         exporter = Exporter(
             self._router, self._asker.database_id, bookmark, stop, progress or _ignore_progress
@@ -223,7 +225,9 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         return await self._importer(progress, timeout).run(Path(fspath(path)), name)
 
     def _importer(self, progress: ProgressCallback | None, timeout: float | None) -> Importer:
-        stop = Stop(timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config))
+        stop = CancellationToken(
+            resolve_timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config)
+        )
         return Importer(self._router, self._asker.database_id, stop, progress or _ignore_progress)
 
     async def load(
@@ -248,15 +252,19 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         options = ReadOptions(
             kind, dict(types or {}), encoding, delimiter, decimal, header, skip_lines, quotes, key, sheet
         )
-        return await loading.load(self._asker, table, source, options, progress, timeout)
+        return await loading.load_table(self._asker, table, source, options, progress, timeout)
 
     async def enable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Record all later changes of some tables in the change feed. See `Database.enable_changes`."""
-        await alter_feed(self._asker, Alteration(enable=validate_table_names((table, *tables))), timeout)
+        await alter_feed(
+            self._asker, FeedSettingsChange(enable=validate_table_names((table, *tables))), timeout
+        )
 
     async def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Stop recording the changes of some tables. See `Database.disable_changes`."""
-        await alter_feed(self._asker, Alteration(disable=validate_table_names((table, *tables))), timeout)
+        await alter_feed(
+            self._asker, FeedSettingsChange(disable=validate_table_names((table, *tables))), timeout
+        )
 
     async def set_change_retention(
         self,
@@ -266,7 +274,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         timeout: float | None = None,
     ) -> None:
         """Limit the age and the size of the change feed. See `Database.set_change_retention`."""
-        await alter_feed(self._asker, retention_alteration(keep_seconds, keep_bytes), timeout)
+        await alter_feed(self._asker, build_retention_alteration(keep_seconds, keep_bytes), timeout)
 
     async def create_vector_index(
         self,
@@ -293,7 +301,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def _latest_bookmark(self, seconds: float) -> str:
         """Return a bookmark that includes every write acknowledged so far."""
-        asked = await self._asker.ask(Mode.RUN, (SqlStatement("SELECT 1"),), seconds)
+        asked = await self._asker.run_query(Mode.RUN, (SqlStatement("SELECT 1"),), seconds)
         return asked.answer.bookmark
 
     async def close(self) -> None:
@@ -310,7 +318,9 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
 async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedAnswer:
     """Run a script as `exec` does, and return the raw answer. Not part of the public API."""
-    return await database._asker.ask(Mode.SCRIPT, (checked_statement(Mode.SCRIPT, sql),), timeout)
+    return await database._asker.run_query(
+        Mode.SCRIPT, (build_validated_statement(Mode.SCRIPT, sql),), timeout
+    )
 
 
 async def run_file(
@@ -365,10 +375,11 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
 
 def build_database_info(entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = ()) -> DatabaseInfo:
     """Return the public form of a catalogue entry. Not part of the public API."""
-    host = "" if entry.asleep else entry.route.primary.host
+    host = "" if entry.is_hibernating else entry.route.primary.host
     return DatabaseInfo(
-        entry.name, entry.database_id, entry.region, entry.replicas, actors, entry.fork, entry.asleep,
-        entry.placement, host, entry.on_demand,
+        entry.name, entry.database_id, entry.region, entry.replica_regions, actors, entry.fork_origin,
+        entry.is_hibernating,
+        entry.placement, host, entry.on_demand_regions,
     )  # fmt: skip
 
 

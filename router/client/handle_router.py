@@ -17,7 +17,7 @@ from raylite.policies.config import Config
 from raylite.policies.errors import NotAllowed
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query
-from raylite.router.client.lifecycle import join_for_handle
+from raylite.router.client.lifecycle import join_system_of_handle
 from raylite.router.client.process import process
 from raylite.router.client.regions import node_region
 from raylite.router.client.runtime import Runtime
@@ -55,7 +55,7 @@ class HandleRouter(Router):
     """
 
     def __init__(self, name: str, system: SystemReference, region: str = "") -> None:
-        detached = _Detached(self)
+        detached = _DetachedTransport(self)
         super().__init__(
             name, region or node_region(system.default_region), detached, detached, system.config
         )
@@ -65,17 +65,17 @@ class HandleRouter(Router):
     def __reduce__(self) -> tuple[type[Self], tuple[str, SystemReference]]:
         return type(self), (self.name, self._system)
 
-    def attach(self, runtime: Runtime) -> None:
+    def attach_to_runtime(self, runtime: Runtime) -> None:
         """Make the router send its queries through the connections of `runtime`, which belongs to one event loop."""
         self.region = self._given_region or node_region(self._system.default_region)
         self._runtime = runtime
-        self._use(runtime.caller(self.region))
-        runtime.routers.add(self)
+        self._set_transport(runtime.transport_for_region(self.region))
+        runtime.attached_routers.add(self)
 
     def detach(self) -> None:
         """Stop using the connections of an event loop that is ending."""
         self._runtime = None
-        self._use(_Detached(self))
+        self._set_transport(_DetachedTransport(self))
 
     async def runtime(self) -> Runtime:
         """Return the runtime that the router is attached to. Join the system and attach if necessary.
@@ -86,17 +86,17 @@ class HandleRouter(Router):
         """
         if self._runtime is not None:
             return self._runtime
-        runtime = await runtime_of(self._system)
-        self.attach(runtime)
+        runtime = await runtime_for_system(self._system)
+        self.attach_to_runtime(runtime)
         return runtime
 
-    def _use(self, ports: ClientTransport | _Detached) -> None:
+    def _set_transport(self, ports: ClientTransport | _DetachedTransport) -> None:
         """Replace the object that sends the router's queries and looks up routes, also for requests in progress."""
-        self._transport = self._target.transport = ports
-        self._directory = self._target.directory = ports
+        self._transport = self._routing_state.transport = ports
+        self._directory = self._routing_state.route_directory = ports
 
 
-async def runtime_of(system: SystemReference) -> Runtime:
+async def runtime_for_system(system: SystemReference) -> Runtime:
     """Return this event loop's connections to the raylite system that a database handle belongs to.
 
     Join that system if necessary, but never start a system.
@@ -108,10 +108,10 @@ async def runtime_of(system: SystemReference) -> Runtime:
     if process.is_forked:
         raise NotAllowed(*FORKED_ERROR_ARGS)
     if system.data_dir and not process.is_connected:
-        await to_daemon_thread(partial(join_for_handle, system.data_dir))
+        await to_daemon_thread(partial(join_system_of_handle, system.data_dir))
     joined = process.settings
     if joined is not None and joined.system_id == system.system_id:
-        return await process.runtime(joined)
+        return await process.runtime_for_running_loop(joined)
     if not system.data_dir:
         raise NotAllowed(
             "using a handle of a `raylite.local()` system in another process, or after that system has stopped,",
@@ -123,7 +123,7 @@ async def runtime_of(system: SystemReference) -> Runtime:
     )
 
 
-class _Detached:
+class _DetachedTransport:
     """A placeholder `Transport` and `Directory` for a router that has no connections, as after unpickling.
 
     The first request for a route or to an actor attaches the router to the running event loop's connections.
@@ -132,41 +132,43 @@ class _Detached:
     def __init__(self, router: HandleRouter) -> None:
         self._router = router
 
-    async def _caller(self) -> ClientTransport:
-        return (await self._router.runtime()).caller(self._router.region)
+    async def _attach_and_get_transport(self) -> ClientTransport:
+        return (await self._router.runtime()).transport_for_region(self._router.region)
 
-    async def route(self, name: str) -> Route:
-        return await (await self._caller()).route(name)
+    async def get_route(self, name: str) -> Route:
+        return await (await self._attach_and_get_transport()).get_route(name)
 
-    async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
-        return await (await self._caller()).ask(actor, query, seconds)
+    async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
+        return await (await self._attach_and_get_transport()).send_query(actor, query, seconds)
 
-    async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
-        return await (await self._caller()).request(actor, request, seconds)
+    async def send_transfer_request(
+        self, actor: str, request: TransferRequest, seconds: float
+    ) -> TransferReply | None:
+        return await (await self._attach_and_get_transport()).send_transfer_request(actor, request, seconds)
 
-    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+    async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def known(self, name: str) -> None:
+    def cached_route(self, name: str) -> None:
         """Return None, because a detached router has no cached route."""
 
     def replica_file(self, route: Route) -> None:
         """Return None, because a detached router has no replica file open."""
 
-    def start(self, actor: str, query: Query) -> None:
+    def send_if_connected(self, actor: str, query: Query) -> None:
         """Return None, because a detached router has no open connection."""
 
-    def ask_blocking(self, actor: str, query: Query, seconds: float) -> None:
+    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> None:
         """Return None, because a detached router has no open connection."""
 
     def cancel(self, actors: Sequence[str], number: int) -> None:
         """Ignore the request to cancel a query, because there is no connection. The query stops at its timeout."""
 
-    def responded(self, name: str) -> None:
+    def on_database_responded(self, name: str) -> None:
         """Ignore that the database has responded, because a router without connections does not count route lookups."""
 
-    def open_replica(self, name: str, route: Route) -> None:
+    def request_on_demand_replica(self, name: str, route: Route) -> None:
         """Ignore the request to start an on-demand replica. The next read in a session repeats the request."""
 
-    async def missed(self, name: str) -> None:
+    async def report_unresponsive_primary(self, name: str) -> None:
         """Ignore that the primary did not respond. The next query reports the primary to the registry."""

@@ -15,7 +15,7 @@ from raylite.policies.config import Config, check_running_config
 from raylite.policies.errors import NotAllowed
 from raylite.router import backends
 from raylite.router.client.lifecycle import (
-    forget_lost_cluster,
+    clean_up_after_ray_shutdown,
     setting_overrides,
     shut_down_at_exit,
     shutdown,
@@ -32,16 +32,16 @@ class Running:
     """
 
     def __init__(self, system: LocalBackend, *, is_new: bool = True) -> None:
-        self._system, self._is_new = system, is_new
+        self._system, self._stops_system_on_exit = system, is_new
 
     def __repr__(self) -> str:
-        return f"<local raylite system in {self._system.path}, {'running' if self.lives else 'stopped'}>"
+        return f"<local raylite system in {self._system.data_directory}, {'running' if self.lives else 'stopped'}>"
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._is_new:
+        if self._stops_system_on_exit:
             self.end()
 
     @property
@@ -95,10 +95,10 @@ def local(
         raise NotAllowed(*FORKED_ERROR_ARGS)
     overrides = setting_overrides(settings, placement)
     with process.lock, ExitStack() as undo:
-        forget_lost_cluster()
+        clean_up_after_ray_shutdown()
         if process.settings is not None:
-            wanted = process.temporary if data_dir is None else data_directory(data_dir)
-            if process.local is None or process.local.path != wanted:
+            wanted = process.temporary_directory if data_dir is None else data_directory(data_dir)
+            if process.local is None or process.local.data_directory != wanted:
                 raise NotAllowed(
                     "calling `raylite.local()` in a process that is connected to another raylite system",
                     "Call `raylite.shutdown()` first.",
@@ -107,10 +107,12 @@ def local(
             return Running(process.local, is_new=False)
         undo.callback(shutdown)
         if data_dir is None:
-            process.temporary = Path(mkdtemp(prefix="raylite-"))  # no finalizer, which a fork would run
-        path = process.temporary or data_directory(data_dir)
-        process.joined_as = os.getpid()
-        process.backend = process.local = backends.local(path, background.run)
+            process.temporary_directory = Path(
+                mkdtemp(prefix="raylite-")
+            )  # no finalizer, which a fork would run
+        path = process.temporary_directory or data_directory(data_dir)
+        process.connected_pid = os.getpid()
+        process.backend = process.local = backends.create_local_backend(path, background.run)
         process.settings = process.local.start(overrides)
         undo.pop_all()
     shut_down_at_exit()

@@ -14,13 +14,13 @@ from typing import Any
 
 from raylite.actors.platform.executor import to_daemon_thread
 from raylite.actors.platform.paths import data_directory
-from raylite.actors.ports.client import RayBackend, StartOptions
+from raylite.actors.ports.client import RayBackend, SystemStartOptions
 from raylite.policies import limits
 from raylite.policies.config import Config, check_running_config, checked_overrides
 from raylite.policies.errors import NotAllowed, Unreachable
-from raylite.policies.features.calls import CONNECT_IN_FUNCTION_ERROR_ARGS, FUNCTION_PROCESS_VARIABLE
+from raylite.policies.features.calls import CONNECT_IN_FUNCTION_ERROR_ARGS, FUNCTION_PROCESS_ENV_VAR
 from raylite.policies.hosting import PlacementMode
-from raylite.policies.regions import DEFAULT, RegionSpec, parse
+from raylite.policies.regions import DEFAULT_REGIONS, RegionSpec, parse_regions
 from raylite.policies.system import Settings, checked_hibernate_seconds, checked_retention
 from raylite.router import backends
 from raylite.router.client.process import InitOptions, process
@@ -85,7 +85,7 @@ def init(
         db = raylite.connect("shop", create=True)
         ```
     """
-    check_not_in_function()
+    check_not_in_function_process()
     if process.is_forked:
         raise NotAllowed(*FORKED_ERROR_ARGS)
     path = data_directory(data_dir) if data_dir else None
@@ -94,10 +94,10 @@ def init(
     )
     with process.lock:
         if process.settings is not None and process.is_connected:
-            check_running_config(options.overrides, process.settings.config)
+            check_running_config(options.setting_overrides, process.settings.config)
             return
-        forget_lost_cluster()
-        if process.has_lost_cluster and options == InitOptions():
+        clean_up_after_ray_shutdown()
+        if process.was_disconnected_by_ray and options == InitOptions():
             _reconnect()
         else:
             _connect(options, address)
@@ -106,34 +106,36 @@ def init(
 def _reconnect() -> None:
     """Return to the system that this process used before `ray.shutdown()`, so that it finds the same databases."""
     # The program may have given the address to `ray.init` only.
-    address = backends.ray().previous_address() or process.options.address
+    address = backends.ray_backend().previous_cluster_address() or process.init_options.address
     try:
-        _connect(process.options, address)
+        _connect(process.init_options, address)
     except BaseException:
-        process.has_lost_cluster = True  # otherwise a retry would start a system in the default directory
+        process.was_disconnected_by_ray = (
+            True  # otherwise a retry would start a system in the default directory
+        )
         raise
 
 
 def _connect(options: InitOptions, address: str | None) -> None:
     """Join or start a system in the Ray cluster at `address`."""
-    path, seconds = data_directory(options.data_dir), checked_hibernate_seconds(options.hibernate)
-    retention_seconds = checked_retention(options.retention)
-    names, regions = parse(options.regions if options.regions is not None else DEFAULT)
-    start_options = StartOptions(
+    path, seconds = data_directory(options.data_dir), checked_hibernate_seconds(options.hibernate_seconds)
+    retention_seconds = checked_retention(options.retention_days)
+    names, regions = parse_regions(options.regions if options.regions is not None else DEFAULT_REGIONS)
+    start_options = SystemStartOptions(
         names,
         options.regions is not None,
         regions,
-        options.wan,
-        options.cold,
+        options.simulates_wan_latency,
+        options.cold_storage_location,
         seconds,
         retention_seconds,
-        options.overrides,
+        options.setting_overrides,
     )
     with ExitStack() as undo:
         undo.callback(shutdown)
         ray = _connect_to_ray(address, path, options)
-        joined = ray.running_settings() or ray.start(path, start_options)
-        check_running_config(options.overrides, joined.config)
+        joined = ray.running_settings() or ray.start_system(path, start_options)
+        check_running_config(options.setting_overrides, joined.config)
         process.settings = joined
         if ray.has_embedded_node:
             shut_down_at_exit()
@@ -142,22 +144,25 @@ def _connect(options: InitOptions, address: str | None) -> None:
 
 def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> RayBackend:
     """Make Ray this process's backend, and record the options for a later reconnection."""
-    if process.used_ray_as not in (0, os.getpid()):  # Ray's threads outlive `ray.shutdown()`, but not a fork
+    if process.ray_connected_pid not in (
+        0,
+        os.getpid(),
+    ):  # Ray's threads outlive `ray.shutdown()`, but not a fork
         raise NotAllowed(*FORKED_ERROR_ARGS)
-    ray = process.backend = backends.ray()
-    ray.connect(address, path, options.cold)
+    ray = process.backend = backends.ray_backend()
+    ray.connect(address, path, options.cold_storage_location)
     postpone_ray_shutdown()
-    process.joined_as = process.used_ray_as = os.getpid()
-    process.options = options
+    process.connected_pid = process.ray_connected_pid = os.getpid()
+    process.init_options = options
     return ray
 
 
-def forget_lost_cluster() -> None:
+def clean_up_after_ray_shutdown() -> None:
     """Clean up this process's raylite state if `ray.shutdown()` has ended its connection to the cluster."""
     if process.settings is not None and not process.is_connected:
-        backends.ray().disown_connection()  # a newer connection to Ray belongs to the program
+        backends.ray_backend().keep_ray_connected_on_close()  # a newer connection to Ray belongs to the program
         shutdown()
-        process.has_lost_cluster = True
+        process.was_disconnected_by_ray = True
 
 
 def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: str | None) -> dict[str, Any]:
@@ -168,30 +173,30 @@ def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: st
     return overrides
 
 
-def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
+def join_running_system(data_dir: str | os.PathLike[str] | None = None) -> None:
     """Join the system that runs for this data directory or at `RAY_ADDRESS`. Raise `Unreachable` if none is running."""
-    _join_running_system(data_directory(data_dir), use_current=False)
+    _join_system_at_path(data_directory(data_dir), use_current=False)
 
 
-def join_for_handle(data_dir: str) -> None:
+def join_system_of_handle(data_dir: str) -> None:
     """Join the running system of an unpickled handle. A Ray connection that this process already has may be used."""
-    _join_running_system(Path(data_dir), use_current=True)
+    _join_system_at_path(Path(data_dir), use_current=True)
 
 
-def check_not_in_function() -> None:
+def check_not_in_function_process() -> None:
     """Raise `NotAllowed` if this is a child process that runs users' functions for `Database.call`."""
-    if FUNCTION_PROCESS_VARIABLE in os.environ:
+    if FUNCTION_PROCESS_ENV_VAR in os.environ:
         raise NotAllowed(*CONNECT_IN_FUNCTION_ERROR_ARGS)
 
 
-def _join_running_system(path: Path, *, use_current: bool) -> None:
-    check_not_in_function()
+def _join_system_at_path(path: Path, *, use_current: bool) -> None:
+    check_not_in_function_process()
     with process.lock, ExitStack() as undo:
         if process.is_connected:
             return
-        forget_lost_cluster()
+        clean_up_after_ray_shutdown()
         undo.callback(shutdown)
-        if backends.ray().can_join(path, use_current=use_current):
+        if backends.ray_backend().can_join_cluster(path, use_current=use_current):
             process.settings = _connect_to_ray(None, path, InitOptions(data_dir=path)).running_settings()
         if process.settings is None:
             raise Unreachable(
@@ -227,7 +232,7 @@ def shutdown() -> None:
         backend, settings, warning = process.backend, process.settings, ""
         try:
             if backend is not None and settings is not None and settings.cold:
-                warning = backend.flush()
+                warning = backend.flush_to_cold_storage()
         finally:
             _disconnect()
     if warning:
@@ -236,26 +241,26 @@ def shutdown() -> None:
 
 def _disconnect() -> None:
     with process.lock:
-        runtimes, process.runtimes = process.runtimes, {}
+        runtimes, process.runtimes_by_event_loop = process.runtimes_by_event_loop, {}
         for loop, runtime in list(runtimes.items()):
-            if loop is background.running:
+            if loop is background.loop_if_started:
                 background.run(runtime.close())
             else:  # the program's own loop, which may be running on this thread
                 with suppress(RuntimeError):  # the loop is closed
-                    loop.call_soon_threadsafe(runtime.close_soon)
+                    loop.call_soon_threadsafe(runtime.schedule_close)
         process.settings = None
         if process.backend is not None:
             process.backend.close()
             process.backend = process.local = None
-        if process.temporary is not None:
-            _remove_directory(process.temporary)
-            process.temporary = None
-        process.joined_as, process.has_lost_cluster = 0, False
+        if process.temporary_directory is not None:
+            _remove_directory(process.temporary_directory)
+            process.temporary_directory = None
+        process.connected_pid, process.was_disconnected_by_ray = 0, False
 
 
 def _remove_directory(folder: Path) -> None:
     """Delete a directory. Retry, because an upload that is still running may create files in it."""
-    until = time.monotonic() + limits.CLOSE_SECONDS
+    until = time.monotonic() + limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
     while folder.exists():
         try:
             shutil.rmtree(folder)

@@ -14,15 +14,15 @@ from raylite.policies.errors import BookmarkError, ParameterError
 Moment = str | int | float | datetime
 """A bookmark, a time as text, a Unix timestamp, or a datetime. A time without a zone is UTC."""
 
-CLOCK_SKEW_SECONDS: Final = 5.0
+MAX_CLOCK_SKEW_SECONDS: Final = 5.0
 """How far a time may be ahead of this machine's clock and still count as the present."""
 _MIN_MILLISECOND_TIMESTAMP: Final = 10**12
 """The smallest Unix timestamp that is read as milliseconds. In seconds, it would lie beyond the year 30,000."""
-_UNIT_SECONDS: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
+_SECONDS_PER_UNIT: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
 _RELATIVE_TIME_PATTERN: Final = re.compile(
-    rf"(\d+(?:\.\d+)?) ?({'|'.join(_UNIT_SECONDS)})s? ago", re.IGNORECASE
+    rf"(\d+(?:\.\d+)?) ?({'|'.join(_SECONDS_PER_UNIT)})s? ago", re.IGNORECASE
 )
-_UTC_NAME: Final = re.compile(r" ?(UTC|GMT|Z)$", re.IGNORECASE)
+_UTC_SUFFIX_PATTERN: Final = re.compile(r" ?(UTC|GMT|Z)$", re.IGNORECASE)
 _DATE_FORMATS: Final = (
     "%a %b %d %H:%M:%S %z %Y",
     "%a %b %d %I:%M:%S %p %z %Y",
@@ -73,9 +73,9 @@ def _parse_time_text(text: str) -> float | datetime:
     if text.replace(".", "", 1).isdecimal():
         return float(text)
     if ago := _RELATIVE_TIME_PATTERN.fullmatch(text):
-        return wall_us() / 1_000_000 - float(ago[1]) * _UNIT_SECONDS[ago[2].lower()]
+        return wall_us() / 1_000_000 - float(ago[1]) * _SECONDS_PER_UNIT[ago[2].lower()]
     with suppress(ValueError):
-        return datetime.fromisoformat(_UTC_NAME.sub("", text))
+        return datetime.fromisoformat(_UTC_SUFFIX_PATTERN.sub("", text))
     with_offset = re.sub(r"\b(UTC|GMT)\b(?![+-])", "+0000", text)
     for layout in _DATE_FORMATS:
         with suppress(ValueError):
@@ -86,7 +86,7 @@ def _parse_time_text(text: str) -> float | datetime:
 def parse_past_time_us(moment: Moment) -> int:
     """Return the moment in microseconds since 1970. Raise `ParameterError` if it is not a time, or is in the future."""
     time, now = time_us(moment), wall_us()
-    if time > now + CLOCK_SKEW_SECONDS * 1_000_000:
+    if time > now + MAX_CLOCK_SKEW_SECONDS * 1_000_000:
         raise ParameterError(
             f"the requested time {format_time_us(time)} is in the future: this "
             f"machine's clock reads {format_time_us(now)}",
@@ -96,7 +96,7 @@ def parse_past_time_us(moment: Moment) -> int:
     return time
 
 
-def describe(moment: Moment) -> str:
+def describe_point_in_time(moment: Moment) -> str:
     """Format a point in a database's history for display, as a bookmark or as a time in UTC."""
     return parse_bookmark_or_none(moment) or format_time_us(time_us(moment))
 

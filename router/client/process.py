@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raylite.actors.ports.client import Backend, LocalBackend
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.client import ClusterBackend, LocalBackend
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.policies import limits
 from raylite.policies.regions import RegionSpec
 from raylite.policies.system import Settings
@@ -27,44 +27,46 @@ class InitOptions:
     address: str | None = None
     data_dir: Path | None = None
     regions: RegionSpec | None = None
-    wan: bool = False
-    cold: str = ""
-    hibernate: float = limits.HIBERNATE_SECONDS
-    retention: float = 0
-    overrides: Mapping[str, Any] = field(default_factory=dict)
+    simulates_wan_latency: bool = False
+    cold_storage_location: str = ""
+    hibernate_seconds: float = limits.HIBERNATE_SECONDS
+    retention_days: float = 0
+    setting_overrides: Mapping[str, Any] = field(default_factory=dict)
 
 
-class Process:
+class ProcessConnection:
     """The state of this process's connection to a raylite system.
 
     Attributes:
-        joined_as: The id of the process that connected, or 0 after `shutdown`.
-        used_ray_as: The id of the process that has connected to Ray, even if it has disconnected since, or 0.
-        options: The arguments of the `init` call that connected.
-        has_lost_cluster: Whether `ray.shutdown()` ended an earlier connection, and `shutdown` was not called since.
+        connected_pid: The id of the process that connected, or 0 after `shutdown`.
+        ray_connected_pid: The id of the process that has connected to Ray, even if it has disconnected since, or 0.
+        init_options: The arguments of the `init` call that connected.
+        was_disconnected_by_ray: Whether `ray.shutdown()` ended an earlier connection, and `shutdown` was not called
+            since.
         lock: Held while the process connects or disconnects.
         settings: The system's settings, or None if the process is not connected.
         backend: The connection to the system. It is set from the first attempt to connect until `shutdown`.
         local: The same object as `backend` if the system runs inside this process, otherwise None.
-        temporary: The directory to delete when the local system stops.
-        runtimes: The routing table and connections of each event loop. Each connection to a system has a new dict.
+        temporary_directory: The directory to delete when the local system stops.
+        runtimes_by_event_loop: The routing table and connections of each event loop. Each connection to a system has a
+            new dict.
     """
 
     def __init__(self) -> None:
-        self.joined_as = self.used_ray_as = 0
-        self.options = InitOptions()
-        self.has_lost_cluster = False
+        self.connected_pid = self.ray_connected_pid = 0
+        self.init_options = InitOptions()
+        self.was_disconnected_by_ray = False
         self.lock = threading.RLock()
         self.settings: Settings | None = None
-        self.backend: Backend | None = None
+        self.backend: ClusterBackend | None = None
         self.local: LocalBackend | None = None
-        self.temporary: Path | None = None
-        self.runtimes: dict[asyncio.AbstractEventLoop, Runtime] = {}
+        self.temporary_directory: Path | None = None
+        self.runtimes_by_event_loop: dict[asyncio.AbstractEventLoop, Runtime] = {}
 
     @property
     def is_forked(self) -> bool:
         """Whether this state was inherited through `fork`, which copies neither Ray's threads nor raylite's."""
-        return self.joined_as not in (0, os.getpid())
+        return self.connected_pid not in (0, os.getpid())
 
     @property
     def is_connected(self) -> bool:
@@ -73,16 +75,16 @@ class Process:
         return self.settings is not None and backend is not None and backend.is_connected
 
     @property
-    def peers(self) -> Peers:
+    def peers(self) -> PeerActorClient:
         """The interface for calling the system's actors.
 
         Until the process has joined a system, the calls go through Ray.
         """
-        return (self.backend or backends.ray()).peers
+        return (self.backend or backends.ray_backend()).peers
 
-    async def runtime(self, joined: Settings) -> Runtime:
+    async def runtime_for_running_loop(self, joined: Settings) -> Runtime:
         """Return the running event loop's `Runtime`, with its routes and connections. Create it on first use."""
-        loop, runtimes = asyncio.get_running_loop(), self.runtimes
+        loop, runtimes = asyncio.get_running_loop(), self.runtimes_by_event_loop
         if (runtime := runtimes.get(loop)) is not None:
             return runtime
         for known in list(runtimes):
@@ -93,8 +95,8 @@ class Process:
         runtime = runtimes[loop] = Runtime(
             joined, streams=streams, peers=self.peers, is_local=self.local is not None
         )
-        await runtime.close_with_loop(partial(runtimes.pop, loop, None))
+        await runtime.close_when_loop_ends(partial(runtimes.pop, loop, None))
         return runtime
 
 
-process = Process()
+process = ProcessConnection()

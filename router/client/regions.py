@@ -31,7 +31,7 @@ async def check_region(settings: Settings, region: str) -> None:
         raise InvalidName(
             region, f"there is no such region; the available regions are: {', '.join(settings.virtual)}"
         )
-    labels = await backends.ray().node_regions()
+    labels = await backends.ray_backend().node_regions()
     if region not in labels:
         message = f"Unknown region {region!r}: the cluster has nodes in {', '.join(labels)}."
         warnings.warn(message, RuntimeWarning, stacklevel=2)

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Protocol
 from weakref import WeakSet
 
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.policies.system import Settings
 from raylite.router import backends
 from raylite.router.client.regions import default_region, node_region
@@ -33,7 +33,7 @@ class Runtime:
         is_local: Whether the system runs inside this process.
 
     Attributes:
-        routers: The routers of the handles that use this runtime.
+        attached_routers: The routers of the handles that use this runtime.
     """
 
     def __init__(
@@ -41,37 +41,41 @@ class Runtime:
         settings: Settings,
         *,
         streams: bool = True,
-        peers: Peers | None = None,
+        peers: PeerActorClient | None = None,
         is_local: bool = False,
     ) -> None:
-        self.settings, self.streams, self.peers = settings, streams, peers or backends.ray().peers
-        self.routing = RoutingTableWatcher(settings, self.peers)
-        self.routers: WeakSet[DetachableRouter] = WeakSet()
+        self.settings, self.uses_direct_connections, self.peers = (
+            settings,
+            streams,
+            peers or backends.ray_backend().peers,
+        )
+        self.routing_watcher = RoutingTableWatcher(settings, self.peers)
+        self.attached_routers: WeakSet[DetachableRouter] = WeakSet()
         self._transports_by_region: dict[str, ClientTransport] = {}
         self.is_local = is_local
         self._is_closed = False
 
-    def caller(self, region: str) -> ClientTransport:
+    def transport_for_region(self, region: str) -> ClientTransport:
         """Return the transport that all of this loop's handles in `region` share. Create it on first use."""
         if region not in self._transports_by_region:
             self._transports_by_region[region] = ClientTransport(
-                self.settings, region, self.peers, self.routing, streams=self.streams
+                self.settings, region, self.peers, self.routing_watcher, streams=self.uses_direct_connections
             )
         return self._transports_by_region[region]
 
     async def close(self) -> None:
         """Stop following the routing table, and close all connections. The handles become unusable."""
         self._is_closed = True
-        await self.routing.close()
+        await self.routing_watcher.close()
         for caller in list(self._transports_by_region.values()):
             await caller.close()
 
-    def close_soon(self) -> None:
+    def schedule_close(self) -> None:
         """Start a task that runs `close`, without waiting for it. The caller must be on the runtime's event loop."""
         self._is_closed = True
         self._closing = asyncio.create_task(self.close())
 
-    async def close_with_loop(self, forget: Callable[[], object]) -> None:
+    async def close_when_loop_ends(self, forget: Callable[[], object]) -> None:
         """Arrange to call `forget` and close when the running loop ends. The handles can then move to another loop.
 
         asyncio has no hook for the end of a loop, but `asyncio.run` closes asynchronous generators. It does so after
@@ -84,7 +88,7 @@ class Runtime:
             finally:
                 forget()
                 if not self._is_closed:
-                    for router in list(self.routers):
+                    for router in list(self.attached_routers):
                         router.detach()
                 await self.close()
 

@@ -19,12 +19,12 @@ from raylite.policies.query import Answer, Mode, Statement
 from raylite.router.client.deprecated import translate_answer_arguments
 from raylite.router.client.statements import AsyncQueries, AsyncStatement, run_batch
 from raylite.router.execution.askers import Asker
-from raylite.router.execution.parameters import checked_batch, checked_statement
+from raylite.router.execution.parameters import build_validated_statement, validate_batch_size
 from raylite.router.execution.results import Result
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.features.calls.request import FunctionCall
-from raylite.router.features.feed.settings import FeedInfo, feed_info, validate_table_names
+from raylite.router.features.feed.settings import FeedInfo, read_feed_info, validate_table_names
 from raylite.router.features.feed.snapshot import AsyncSnapshot, take_snapshot
 from raylite.router.features.feed.streams import AsyncChanges
 
@@ -51,7 +51,7 @@ class AsyncDatabaseOrSession(AsyncQueries):
 
     async def change_feed(self, *, timeout: float | None = None) -> FeedInfo:
         """Return the change feed's tables, limits, size and current end. See `Database.change_feed`."""
-        return await feed_info(self._asker, timeout)
+        return await read_feed_info(self._asker, timeout)
 
     @overload
     async def call(
@@ -65,7 +65,7 @@ class AsyncDatabaseOrSession(AsyncQueries):
         The function itself may be blocking or `async def`.
         """
         call = FunctionCall(function, args)
-        return call.result(await call.send(self._asker, timeout))
+        return call.unpack_result(await call.send(self._asker, timeout))
 
 
 class AsyncSession(AsyncDatabaseOrSession):
@@ -99,7 +99,7 @@ class AsyncSession(AsyncDatabaseOrSession):
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs in this session. See `Database.prepare`."""
-        return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql))
+        return AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
@@ -112,13 +112,13 @@ class AsyncSession(AsyncDatabaseOrSession):
 
         Any thread may call this method.
         """
-        self._asker.see(bookmark)
+        self._asker.require_bookmark(bookmark)
 
     def read(self, texts: Sequence[Statement], seconds: float, *, mode: Mode) -> Answer | None:
         """Internal: try to run a read within `seconds` on the calling thread. Return None if `answer` is needed."""
         if len(texts) > limits.BATCH_STATEMENTS:
             return None
-        asked = self._asker.read(mode, tuple(texts), seconds)
+        asked = self._asker.try_read_on_calling_thread(mode, tuple(texts), seconds)
         return asked.answer if asked else None
 
     async def answer(
@@ -135,7 +135,7 @@ class AsyncSession(AsyncDatabaseOrSession):
         `together` and `after` are deprecated. Use `mode` and `see` instead.
         """
         mode = translate_answer_arguments(mode, together, after, self.see)
-        return (await self._asker.ask(mode, checked_batch(texts), timeout)).answer
+        return (await self._asker.run_query(mode, validate_batch_size(texts), timeout)).answer
 
     def transaction(self) -> AsyncTransaction:
         """Create a transaction in this session, for use with `async with`. See `Session.transaction`."""
@@ -165,7 +165,7 @@ class AsyncTransaction(AsyncQueries):
     @property
     def is_over(self) -> bool:
         """Whether the transaction has been finished by `commit`, by `rollback` or by the end of its block."""
-        return self._asker.is_over
+        return self._asker.has_ended
 
     async def __aenter__(self) -> Self:
         return self
@@ -174,7 +174,7 @@ class AsyncTransaction(AsyncQueries):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self.is_over:
-            self._asker.check_outcome(error)
+            self._asker.raise_if_error_hides_commit(error)
         elif kind is None:
             await self.commit()
         else:
@@ -182,7 +182,7 @@ class AsyncTransaction(AsyncQueries):
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs in this transaction. See `Transaction.prepare`."""
-        return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql))
+        return AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
@@ -192,7 +192,7 @@ class AsyncTransaction(AsyncQueries):
 
     async def answer(self, texts: Sequence[Statement], *, mode: Mode, timeout: float | None = None) -> Answer:
         """Internal: run statements in this transaction and return the raw response."""
-        return (await self._asker.ask(mode, checked_batch(texts), timeout)).answer
+        return (await self._asker.run_query(mode, validate_batch_size(texts), timeout)).answer
 
     async def commit(self, *, timeout: float | None = None) -> None:
         """Commit the transaction. See `Transaction.commit`."""
@@ -217,6 +217,6 @@ async def run_transaction(
             async with begin() as transaction:
                 return await work(transaction)
         except TransactionLost:
-            if boottime() + limits.RETRY_SECONDS > until:
+            if boottime() + limits.RETRY_DELAY_SECONDS > until:
                 raise
-        await asyncio.sleep(limits.RETRY_SECONDS * machine.here.random())
+        await asyncio.sleep(limits.RETRY_DELAY_SECONDS * machine.current_machine.random())

@@ -8,19 +8,19 @@ from collections.abc import Iterable, Sequence
 from typing import overload
 
 from raylite.policies.errors import ParameterError
-from raylite.policies.query import Mode, OwnSql, Value
+from raylite.policies.query import InternalSqlText, Mode, Value
 from raylite.policies.query import Statement as SqlStatement
 from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.conversion import Bindable, type_name
-from raylite.router.execution.cursors import AsyncRowStream, open_stream, with_cursor_request
+from raylite.router.execution.cursors import AsyncRowStream, open_row_stream, with_cursor_request
 from raylite.router.execution.parameters import (
     Parameters,
-    bound_statement,
-    checked_batch,
-    checked_statement,
-    checked_statement_iterable,
-    sqlite_values,
-    statement_with_rows,
+    bind_statement,
+    build_executemany_statement,
+    build_validated_statement,
+    to_sqlite_values,
+    validate_batch_size,
+    validate_statement_iterable,
 )
 from raylite.router.execution.results import (
     Result,
@@ -32,7 +32,7 @@ from raylite.router.execution.results import (
     results_of,
 )
 from raylite.router.features.live.queries import AsyncLiveQuery
-from raylite.router.features.vectors.search import search_statement, translating_search_errors
+from raylite.router.features.vectors.search import build_search_statement, translating_search_errors
 from raylite.router.query.write import WritePermit
 
 
@@ -62,8 +62,10 @@ class AsyncStatement:
 
     def bind(self, *values_: Bindable) -> AsyncStatement:
         """Return a copy of the statement with values bound to its parameters. See `Statement.bind`."""
-        sql = OwnSql(self.sql) if self._text.is_own else self._text.sql
-        return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql, sqlite_values(values_)))
+        sql = InternalSqlText(self.sql) if self._text.is_own else self._text.sql
+        return AsyncStatement(
+            self._asker, build_validated_statement(Mode.RUN, sql, to_sqlite_values(values_))
+        )
 
     async def all(self, *, timeout: float | None = None) -> Result:
         """Run the statement and return all of its rows, with metadata. See `Statement.all`.
@@ -78,10 +80,10 @@ class AsyncStatement:
 
     async def run_many(self, rows: Iterable[Parameters], *, timeout: float | None = None) -> Result:
         """Run the statement once for each row of values, atomically. See `Statement.run_many`."""
-        text = statement_with_rows(self.sql, rows)
+        text = build_executemany_statement(self.sql, rows)
         if not text.rows:
             return empty_result()
-        asked = await self._asker.ask(Mode.MANY, (text,), timeout)
+        asked = await self._asker.run_query(Mode.MANY, (text,), timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     @overload
@@ -98,7 +100,7 @@ class AsyncStatement:
 
     async def stream(self, *, timeout: float | None = None) -> AsyncRowStream:
         """Run the statement and return its rows in batches. See `Statement.stream`."""
-        return await open_stream(self._asker, self._text, timeout)
+        return await open_row_stream(self._asker, self._text, timeout)
 
     def watch(self, *, timeout: float | None = None, idle_timeout: float | None = None) -> AsyncLiveQuery:
         """Return an iterator over the statement's changing results, for `async for`. See `Statement.watch`."""
@@ -119,11 +121,11 @@ class AsyncStatement:
 
     def read(self, seconds: float) -> TimedAnswer | None:
         """Internal: try to run a read on the calling thread within `seconds`. Return None if it needs an event loop."""
-        return self._asker.read(Mode.RUN, (self._text,), seconds)
+        return self._asker.try_read_on_calling_thread(Mode.RUN, (self._text,), seconds)
 
     async def ask(self, seconds: float | None, permit: WritePermit | None = None) -> TimedAnswer:
         """Internal: run the statement and return the raw response."""
-        return await self._asker.ask(Mode.RUN, (self._text,), seconds, permit)
+        return await self._asker.run_query(Mode.RUN, (self._text,), seconds, permit)
 
 
 class AsyncQueries:
@@ -133,13 +135,13 @@ class AsyncQueries:
 
     async def execute(self, sql: str, params: Parameters = (), *, timeout: float | None = None) -> Result:
         """Run one statement and return its result. See `Database.execute`."""
-        return await AsyncStatement(self._asker, bound_statement(sql, params)).all(timeout=timeout)
+        return await AsyncStatement(self._asker, bind_statement(sql, params)).all(timeout=timeout)
 
     async def executemany(
         self, sql: str, rows: Iterable[Parameters], *, timeout: float | None = None
     ) -> Result:
         """Run one statement once for each row of values, atomically. See `Database.executemany`."""
-        return await AsyncStatement(self._asker, checked_statement(Mode.RUN, sql)).run_many(
+        return await AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql)).run_many(
             rows, timeout=timeout
         )
 
@@ -159,7 +161,7 @@ class AsyncQueries:
         timeout: float | None = None,
     ) -> Result:
         """Return the `k` rows whose vectors are nearest to a vector. See `Database.vector_search`."""
-        text = search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
+        text = build_search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
         with translating_search_errors(table, column, vector):
             return await AsyncStatement(self._asker, text).all(timeout=timeout)
 
@@ -186,7 +188,7 @@ class AsyncPast(AsyncQueries):
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that reads the past state. See `Past.prepare`."""
-        return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql))
+        return AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
@@ -202,8 +204,10 @@ async def run_batch(
     permit: WritePermit | None = None,
 ) -> list[Result]:
     """Run the statements in one transaction, and return one result for each."""
-    texts = checked_batch([_to_wire_statement(one, asker) for one in checked_statement_iterable(statements)])
-    asked = await asker.ask(Mode.BATCH, texts, seconds, permit)
+    texts = validate_batch_size(
+        [_to_wire_statement(one, asker) for one in validate_statement_iterable(statements)]
+    )
+    asked = await asker.run_query(Mode.BATCH, texts, seconds, permit)
     return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
 
 
@@ -211,7 +215,7 @@ def _to_wire_statement(statement: object, asker: Asker) -> SqlStatement:
     if isinstance(statement, AsyncStatement):
         return statement.text_for(asker.database_id)
     if isinstance(statement, str):
-        return checked_statement(Mode.RUN, statement)
+        return build_validated_statement(Mode.RUN, statement)
     raise ParameterError(
         f"an item of the batch has the unsupported type {type_name(statement)}",
         "Use an SQL string, or `prepare(sql).bind(...)` on the same handle.",

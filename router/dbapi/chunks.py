@@ -11,20 +11,22 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.platform.machine import boottime, describe_cause
+from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.sqlite.result_limits import row_bytes
 from raylite.policies import errors as own
 from raylite.policies import limits
 from raylite.policies.query import Statement, Value
 from raylite.router.dbapi import errors
-from raylite.router.dbapi.parameters import Parameters, bound
-from raylite.router.execution.parameters import statement_with_rows
+from raylite.router.dbapi.parameters import Parameters, to_positional_values
+from raylite.router.execution.parameters import build_executemany_statement
 
 _ROW_NUMBER_PATTERN: Final = re.compile(r"\Arow (\d+): ")
 _STATEMENT_DECODER: Final = msgspec.msgpack.Decoder(Statement)
 
 
-def chunks(sql: str, rows: Iterable[Parameters], is_waited_for: Callable[[], bool]) -> Iterator[Statement]:
+def split_into_chunks(
+    sql: str, rows: Iterable[Parameters], is_waited_for: Callable[[], bool]
+) -> Iterator[Statement]:
     """Split rows of parameters into chunks that fit in a request, and yield a validated statement for each.
 
     Args:
@@ -34,25 +36,25 @@ def chunks(sql: str, rows: Iterable[Parameters], is_waited_for: Callable[[], boo
             so that the transaction is not rolled back as idle.
     """
     chunk: list[tuple[Value, ...]] = []
-    done, size, due = 0, 0, boottime() + limits.MANY_CHUNK_SECONDS
+    done, size, due = 0, 0, boottime() + limits.EXECUTEMANY_FLUSH_SECONDS
     is_slow = not isinstance(rows, list | tuple)
     for parameters in rows:
         try:
-            row = bound(sql, parameters)
+            row = to_positional_values(sql, parameters)
         except own.Error as error:
             errors.raise_as_dbapi_error(error)
         chunk.append(row)
         size += _row_size_bytes(row)
         is_full = size >= limits.MANY_CHUNK_BYTES or len(chunk) >= limits.MANY_ROWS
         if is_full or (is_slow and is_waited_for() and boottime() >= due):
-            yield _validated_chunk(sql, chunk, done)
-            chunk, done, size, due = [], done + len(chunk), 0, boottime() + limits.MANY_CHUNK_SECONDS
+            yield _build_chunk_statement(sql, chunk, done)
+            chunk, done, size, due = [], done + len(chunk), 0, boottime() + limits.EXECUTEMANY_FLUSH_SECONDS
     if chunk:
-        yield _validated_chunk(sql, chunk, done)
+        yield _build_chunk_statement(sql, chunk, done)
 
 
 @contextmanager
-def read_ahead(
+def prefetch_chunks(
     statements: Iterator[Statement], *, to_end: bool
 ) -> Generator[tuple[Iterator[Statement], bool]]:
     """Prefetch `executemany` chunks. Yield an iterator over all chunks, and whether there is more than one.
@@ -110,9 +112,9 @@ def report_applied_rows(error: errors.Error, done: int) -> None:
     error.args = (error.message, error.sqlite_errorcode, True)
 
 
-def _validated_chunk(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:
+def _build_chunk_statement(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:
     with offset_row_numbers(done), errors.translating_errors():
-        return statement_with_rows(sql, chunk)
+        return build_executemany_statement(sql, chunk)
 
 
 def _row_size_bytes(row: tuple[Value, ...]) -> int:
@@ -128,6 +130,6 @@ def _translating_disk_errors() -> Generator[None]:
         yield
     except OSError as error:
         raise errors.OperationalError(
-            f"executemany() cannot keep its parameters in a temporary file: {describe_cause(error)}. "
+            f"executemany() cannot keep its parameters in a temporary file: {describe_exception(error)}. "
             "Set TMPDIR to a directory with free space, or pass fewer rows in each call"
         ) from error

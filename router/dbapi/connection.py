@@ -14,15 +14,20 @@ from typing import Any, Final, NoReturn, Self, cast
 
 import msgspec
 
-from raylite.actors.sqlite.pragmas import milliseconds
+from raylite.actors.sqlite.pragmas import parse_busy_timeout_ms
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.query import Answer, Mode, Rows, Statement
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.sql.splitting import statements
-from raylite.policies.sql.tokens import first_word, is_empty_sql, main_keyword
+from raylite.policies.sql.tokens import first_word, is_empty_sql, statement_keyword
 from raylite.router.client.sync import Session, Transaction
 from raylite.router.dbapi import errors
-from raylite.router.dbapi.chunks import chunks, offset_row_numbers, read_ahead, report_applied_rows
+from raylite.router.dbapi.chunks import (
+    offset_row_numbers,
+    prefetch_chunks,
+    report_applied_rows,
+    split_into_chunks,
+)
 from raylite.router.dbapi.control import (
     check_single_control_statement,
     leading_words,
@@ -30,15 +35,15 @@ from raylite.router.dbapi.control import (
     savepoint_name,
 )
 from raylite.router.dbapi.like import rewrite_like_to_glob
-from raylite.router.dbapi.parameters import Parameters, bound
-from raylite.router.dbapi.pragmas import Settings, local_result, pragma_of
+from raylite.router.dbapi.parameters import Parameters, to_positional_values
+from raylite.router.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
 from raylite.router.dbapi.row import RowFactory, row_factory
 from raylite.router.dbapi.seen import Seen
 from raylite.router.dbapi.uncommitted import UncommittedWrites
 from raylite.router.execution.background import background
-from raylite.router.execution.cursors import Batch, RemainingBatches, with_cursor_request
+from raylite.router.execution.cursors import RowBatch, ServerCursorReader, with_cursor_request
 from raylite.router.execution.json_encoding import NotJsonEncodable
-from raylite.router.execution.parameters import checked_statement
+from raylite.router.execution.parameters import build_validated_statement
 from raylite.router.query.router import Router
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
@@ -58,7 +63,7 @@ _WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
 """The first keywords of the statements that implicitly begin a transaction, as in `sqlite3`."""
 
 
-Column = tuple[str, None, None, None, None, None, None]
+ColumnDescription = tuple[str, None, None, None, None, None, None]
 _ROWCOUNT_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"))
 
 
@@ -87,8 +92,8 @@ class Cursor(NotJsonEncodable):
         "__weakref__",
         "_closed",
         "_has_raw_text",
-        "_later",
-        "_next",
+        "_next_row_index",
+        "_remaining_batches",
         "_rows",
         "arraysize",
         "connection",
@@ -102,9 +107,9 @@ class Cursor(NotJsonEncodable):
         self.connection, self.row_factory = connection, connection.row_factory
         self.arraysize, self.lastrowid = 1, cast("int | None", None)
         self._closed = False
-        self._rows: Batch = []
-        self._next: int = 0
-        self._later: RemainingBatches | None = None
+        self._rows: RowBatch = []
+        self._next_row_index: int = 0
+        self._remaining_batches: ServerCursorReader | None = None
         self._reset_result()
         if rows is not None:
             self._set_result(sql, rows, wrote=rows.meta.changed_db or not rows.columns)
@@ -119,16 +124,16 @@ class Cursor(NotJsonEncodable):
         return self
 
     def __next__(self) -> Any:
-        connection, index = self.connection, self._next
+        connection, index = self.connection, self._next_row_index
         if (
             index < len(self._rows)
             and not (self.row_factory or self._has_raw_text)
             and connection.text_factory is str
         ):
             connection.check_open()  # the usual case needs no list and no conversion
-            if self._later is not None:
-                self._later.note_use()
-            self._next = index + 1
+            if self._remaining_batches is not None:
+                self._remaining_batches.keep_cursor_alive()
+            self._next_row_index = index + 1
             return self._rows[index]
         found = self.fetchmany(1)
         if not found:
@@ -161,8 +166,8 @@ class Cursor(NotJsonEncodable):
             assert cursor.fetchall() == [("grace",)]
             ```
         """
-        self._begin()
-        rows, wrote, self._later = self.connection.run_one(sql, parameters)
+        self._prepare_for_execute()
+        rows, wrote, self._remaining_batches = self.connection.run_one(sql, parameters)
         self._set_result(sql, rows, wrote=wrote)
         return self
 
@@ -185,7 +190,7 @@ class Cursor(NotJsonEncodable):
             ProgrammingError: The statement is a `SELECT`.
             DatabaseError: The statement failed. See `Cursor.execute`.
         """
-        self._begin()
+        self._prepare_for_execute()
         self.rowcount = self.connection.run_many(sql, parameters)
         return self
 
@@ -203,7 +208,7 @@ class Cursor(NotJsonEncodable):
             DatabaseError: A statement failed. The error's `may_have_applied` attribute is true if the script had
                 already committed writes.
         """
-        self._begin()
+        self._prepare_for_execute()
         self.connection.run_script(sql)
         return self
 
@@ -218,20 +223,20 @@ class Cursor(NotJsonEncodable):
         Args:
             size: The maximum number of rows. The default is `arraysize`.
         """
-        return self._fetch(max(0, self.arraysize if size is None else size))
+        return self._fetch_rows(max(0, self.arraysize if size is None else size))
 
     def fetchall(self) -> list[Any]:
         """Return a list of all remaining rows."""
-        return self._fetch(None)
+        return self._fetch_rows(None)
 
-    def _fetch(self, count: int | None) -> list[Any]:
+    def _fetch_rows(self, count: int | None) -> list[Any]:
         self.connection.check_open()
         if self._closed:
             raise errors.ProgrammingError("cannot fetch rows, because the cursor is closed")
-        if self._later is not None:
+        if self._remaining_batches is not None:
             self._buffer_rows(count)
-        found = self._rows[self._next : None if count is None else self._next + count]
-        self._next += len(found)
+        found = self._rows[self._next_row_index : None if count is None else self._next_row_index + count]
+        self._next_row_index += len(found)
         text, make = self.connection.text_factory, row_factory(self.row_factory)
         if text is not str or self._has_raw_text:
             found = _apply_text_factory(found, text, "latin-1" if self._has_raw_text else "utf-8")
@@ -239,22 +244,24 @@ class Cursor(NotJsonEncodable):
 
     def _buffer_rows(self, count: int | None) -> None:
         """Fetch batches until `count` unread rows are in memory, or all rows for None."""
-        while self._later is not None and (count is None or len(self._rows) - self._next < count):
-            del self._rows[: self._next]
-            self._next = 0
+        while self._remaining_batches is not None and (
+            count is None or len(self._rows) - self._next_row_index < count
+        ):
+            del self._rows[: self._next_row_index]
+            self._next_row_index = 0
             try:
-                self._rows += self.connection.next_batch(self._later)
+                self._rows += self.connection.next_batch(self._remaining_batches)
             except BaseException:  # after an interrupt, the batch may be lost, so later fetches must fail
-                self._later.close()
+                self._remaining_batches.close()
                 raise
-            if self._later.is_complete:
-                self._later = None
-        if self._later is not None:
-            self._later.note_use()
+            if self._remaining_batches.is_complete:
+                self._remaining_batches = None
+        if self._remaining_batches is not None:
+            self._remaining_batches.keep_cursor_alive()
 
     def close(self) -> None:
         """Close the cursor and release its rows. `description`, `rowcount` and `lastrowid` keep their values."""
-        self._release()
+        self._discard_rows()
         self._closed = True
 
     def setinputsizes(self, sizes: object) -> None:
@@ -272,23 +279,23 @@ class Cursor(NotJsonEncodable):
             column: Ignored.
         """
 
-    def _begin(self) -> None:
+    def _prepare_for_execute(self) -> None:
         if self._closed:
             raise errors.ProgrammingError("the cursor is closed. Nothing was run. Create a new cursor")
         self._reset_result()
 
     def _reset_result(self) -> None:
-        self.description: tuple[Column, ...] | None = None
+        self.description: tuple[ColumnDescription, ...] | None = None
         self.rowcount = -1
         self._has_raw_text = (
             self.connection.text_factory is not str
         )  # the connection then asks for `raw_text`
-        self._release()
+        self._discard_rows()
 
-    def _release(self) -> None:
-        if self._later is not None:
-            self._later.close()
-        self._rows, self._next, self._later = [], 0, None
+    def _discard_rows(self) -> None:
+        if self._remaining_batches is not None:
+            self._remaining_batches.close()
+        self._rows, self._next_row_index, self._remaining_batches = [], 0, None
 
     def _set_result(self, sql: str, rows: Rows, *, wrote: bool) -> None:
         self._rows = rows.rows
@@ -296,7 +303,7 @@ class Cursor(NotJsonEncodable):
             self.description = tuple((name, None, None, None, None, None, None) for name in rows.columns)
         if wrote and first_word(sql) in _ROWCOUNT_KEYWORDS:
             self.rowcount = rows.meta.own_changes
-        if wrote and main_keyword(sql) in ("INSERT", "REPLACE"):
+        if wrote and statement_keyword(sql) in ("INSERT", "REPLACE"):
             self.lastrowid = rows.meta.last_row_id
 
 
@@ -321,8 +328,8 @@ class Connection:
     """
 
     # _savepoints: the open savepoints, if the first one started the transaction. Releasing that one commits.
-    # _transaction_lock: guards `_transaction` and `_cursors`. It is never held while waiting for a statement, so a
-    #     rollback can interrupt one.
+    # _transaction_lock: guards `_transaction` and `_server_cursors`. It is never held while waiting for a statement,
+    #     so a rollback can interrupt one.
     # _cursors: the server-side cursors that may be open.
     # _latest_request: identifies the latest request in a transaction.
     # _commit_lock: held while a commit is in flight.
@@ -341,15 +348,15 @@ class Connection:
         "_closed",
         "_commit_error",
         "_commit_lock",
-        "_cursors",
+        "_handled_unknown_write_count",
         "_isolation_level",
-        "_latest_request",
+        "_latest_request_marker",
         "_pragma_settings",
-        "_resolved_unknown_writes",
         "_row_factory",
         "_savepoints",
-        "_seen",
+        "_server_cursors",
         "_session",
+        "_shared_bookmark",
         "_transaction",
         "_transaction_lock",
         "_uncommitted_writes",
@@ -369,14 +376,14 @@ class Connection:
     ) -> None:
         self.timeout, self.total_changes = max(resolve_timeout(session, timeout), _MIN_TIMEOUT_SECONDS), 0
         self.text_factory: Callable[[bytes], Any] = str
-        self._session, self._seen = session, seen or Seen()
-        self._resolved_unknown_writes = 0
+        self._session, self._shared_bookmark = session, seen or Seen()
+        self._handled_unknown_write_count = 0
         self._closed = False
         self._commit_error: BaseException | None = None
         self.is_current = False
-        self._pragma_settings = Settings()
-        self._cursors: weakref.WeakSet[RemainingBatches] = weakref.WeakSet()
-        self._latest_request: object = None
+        self._pragma_settings = PragmaSettings()
+        self._server_cursors: weakref.WeakSet[ServerCursorReader] = weakref.WeakSet()
+        self._latest_request_marker: object = None
         self._transaction: Transaction | None = None
         self._transaction_lock, self._commit_lock = threading.RLock(), threading.RLock()
         self._uncommitted_writes = UncommittedWrites()
@@ -530,7 +537,10 @@ class Connection:
             ```
         """
         with errors.translating_errors():
-            texts = [checked_statement(Mode.RUN, sql, bound(sql, parameters)) for sql, parameters in work]
+            texts = [
+                build_validated_statement(Mode.RUN, sql, to_positional_values(sql, parameters))
+                for sql, parameters in work
+            ]
         return [
             Cursor(self, text.sql, rows) for text, rows in zip(texts, self._run_batch(texts), strict=True)
         ]
@@ -557,13 +567,13 @@ class Connection:
         """
         self.check_open()
         if self._autocommit is not True:
-            self._commit_unless_failed()
+            self._commit_or_raise_earlier_failure()
 
     def rollback(self) -> None:
         """Roll back the open transaction. Do nothing if no transaction is open or `autocommit` is True."""
         self.check_open()
         if self._autocommit is not True or self._commit_error is not None:
-            self._end(Transaction.rollback)
+            self._end_transaction(Transaction.rollback)
 
     def close(self) -> None:
         """Close the connection. Do nothing if the connection is already closed.
@@ -572,10 +582,10 @@ class Connection:
         """
         discards_writes = bool(self._uncommitted_writes)
         if not self._closed:
-            self._end(Transaction.rollback)
+            self._end_transaction(Transaction.rollback)
         self._closed = True
         with self._transaction_lock:
-            for later in [*self._cursors]:
+            for later in [*self._server_cursors]:
                 later.close()
         if discards_writes:
             self._uncommitted_writes.warn()
@@ -633,16 +643,16 @@ class Connection:
 
     # For cursors
 
-    def run_one(self, sql: str, parameters: Parameters) -> tuple[Rows, bool, RemainingBatches | None]:
+    def run_one(self, sql: str, parameters: Parameters) -> tuple[Rows, bool, ServerCursorReader | None]:
         """Internal: run one statement.
 
         Return its first batch of rows, whether it wrote, and a reader for any further batches.
         """
         self.check_open()
         with errors.translating_errors():
-            text = checked_statement(Mode.RUN, sql, bound(sql, parameters))
+            text = build_validated_statement(Mode.RUN, sql, to_positional_values(sql, parameters))
         if is_empty_sql(sql):
-            return local_result(), False, None
+            return build_client_side_result(), False, None
         words = leading_words(sql)
         rows = self._run_transaction_control(text, words) or self._run_pragma(sql)
         if rows is not None:
@@ -654,15 +664,15 @@ class Connection:
             None,
         )
         if answer.cursor:
-            later = RemainingBatches(self._router, answer, self.timeout, background.loop)
+            later = ServerCursorReader(self._router, answer, self.timeout, background.loop)
             with self._transaction_lock:
-                self._cursors.add(later)
+                self._server_cursors.add(later)
         return answer.results[0], answer.wrote, later
 
-    def next_batch(self, later: RemainingBatches) -> Batch:
+    def next_batch(self, later: ServerCursorReader) -> RowBatch:
         """Internal: wait for the next rows of a large result."""
         with errors.translating_errors():
-            return later.next_blocking()
+            return later.next_batch_blocking()
 
     def run_many(self, sql: str, rows: Iterable[Parameters]) -> int:
         """Internal: run a statement once for each row of values, and return the number of changed rows.
@@ -673,20 +683,20 @@ class Connection:
         word = first_word(sql)
         if word == "SELECT":
             raise errors.ProgrammingError("executemany() can only execute DML statements")
-        texts = chunks(sql, rows, lambda: self._transaction is not None)
+        texts = split_into_chunks(sql, rows, lambda: self._transaction is not None)
         if self._transaction is not None:
             return self._run_chunks(texts, word)
-        with read_ahead(texts, to_end=not isinstance(rows, list | tuple)) as (texts, are_several):
-            if not are_several or self.in_transaction or self._begins_transaction(word):
+        with prefetch_chunks(texts, to_end=not isinstance(rows, list | tuple)) as (texts, are_several):
+            if not are_several or self.in_transaction or self._should_begin_transaction(word):
                 return self._run_chunks(texts, word)
-            return self._commit_chunks(texts, word)
+            return self._run_chunks_in_own_transaction(texts, word)
 
-    def _commit_chunks(self, texts: Iterator[Statement], word: str) -> int:
+    def _run_chunks_in_own_transaction(self, texts: Iterator[Statement], word: str) -> int:
         """Run all chunks of an `executemany` in a private transaction, and commit it.
 
         Other threads do not share that transaction, because its rollback would undo their writes.
         """
-        private = Connection(self._session, self.timeout, self._seen)
+        private = Connection(self._session, self.timeout, self._shared_bookmark)
         private._pragma_settings = self._pragma_settings
         with private:
             private.run_one("BEGIN", ())
@@ -716,12 +726,12 @@ class Connection:
                 f"the script must be a str, not {type(sql).__name__}. Nothing was run"
             )
         with errors.translating_errors():
-            texts = [checked_statement(Mode.RUN, one) for one in statements(sql)]
+            texts = [build_validated_statement(Mode.RUN, one) for one in statements(sql)]
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
             self._commit()
         is_batch = not any(
-            first_word(one.sql) in ("BEGIN", "SAVEPOINT") or pragma_of(one.sql)
-            for one in dropwhile(lambda one: pragma_of(one.sql), texts)
+            first_word(one.sql) in ("BEGIN", "SAVEPOINT") or parse_if_pragma(one.sql)
+            for one in dropwhile(lambda one: parse_if_pragma(one.sql), texts)
         )
         committed = uncommitted = False
         level = self._isolation_level
@@ -729,7 +739,7 @@ class Connection:
             self._isolation_level = None  # only its own BEGIN begins a transaction
         try:
             for index, one in enumerate(texts):
-                if is_batch and not pragma_of(one.sql):
+                if is_batch and not parse_if_pragma(one.sql):
                     self._run_batch(texts[index:])
                     break
                 rows, _, later = self.run_one(one.sql, ())
@@ -753,7 +763,7 @@ class Connection:
 
     # Transactions
 
-    def _commit_unless_failed(self) -> None:
+    def _commit_or_raise_earlier_failure(self) -> None:
         if self._commit_error is not None:
             unknown = getattr(self._commit_error, "may_have_applied", True)
             raise errors.OperationalError(
@@ -762,9 +772,9 @@ class Connection:
         self._commit()
 
     def _commit(self) -> None:
-        self._end(lambda transaction: transaction.commit(timeout=self.timeout))
+        self._end_transaction(lambda transaction: transaction.commit(timeout=self.timeout))
 
-    def _end(self, end: Callable[[Transaction], object], since: object = None) -> None:
+    def _end_transaction(self, end: Callable[[Transaction], object], since: object = None) -> None:
         """Commit or roll back the open transaction by calling `end` on it.
 
         With `since`, the marker of a request, roll back only if no other thread has sent a later request in the
@@ -773,23 +783,23 @@ class Connection:
         """
         if end is not Transaction.rollback:
             with self._commit_lock:
-                self._detach_and_commit(end)
+                self._commit_open_transaction(end)
             return
         with self._transaction_lock:
-            if since is not None and self._latest_request is not since:
+            if since is not None and self._latest_request_marker is not since:
                 return
             transaction, self._commit_error = self._detach_transaction(), None
         if transaction is not None:
             with errors.translating_errors():
                 end(transaction)
 
-    def _detach_and_commit(self, end: Callable[[Transaction], object]) -> None:
+    def _commit_open_transaction(self, end: Callable[[Transaction], object]) -> None:
         with self._transaction_lock:
             transaction = self._detach_transaction()
         if transaction is None:
             return
         try:
-            with self._sharing_outcome():
+            with self._updating_shared_bookmark():
                 end(transaction)
         except BaseException as error:  # includes KeyboardInterrupt
             self._commit_error = error
@@ -799,16 +809,16 @@ class Connection:
         transaction, self._transaction = self._transaction, None
         self._savepoints.clear()
         self._uncommitted_writes.clear()
-        self._pragma_settings.end_transaction()
+        self._pragma_settings.on_transaction_end()
         return transaction
 
     def catch_up(self) -> None:
         """Internal: send the next query to the primary if the connection was opened with `"first-primary"`."""
         if self.is_current:
-            self._resolved_unknown_writes = -1
+            self._handled_unknown_write_count = -1
 
     @contextmanager
-    def _sharing_outcome(self) -> Generator[None]:
+    def _updating_shared_bookmark(self) -> Generator[None]:
         """Translate errors in the `with` block to DB-API errors, and update the `Seen` object that connections share.
 
         `Seen` receives the connection's bookmark, and counts each write that raised `OutcomeUnknown`.
@@ -817,10 +827,10 @@ class Connection:
             with errors.translating_errors():
                 yield
         except errors.OutcomeUnknown:
-            self._seen.unsure += 1
+            self._shared_bookmark.unsure += 1
             raise
         finally:
-            self._seen.note(self.bookmark)
+            self._shared_bookmark.note(self.bookmark)
 
     def _run_transaction_control(self, text: Statement, words: list[str]) -> Rows | None:
         """Run BEGIN, COMMIT, ROLLBACK or a savepoint statement. Return None for any other statement."""
@@ -836,7 +846,9 @@ class Connection:
             if not self.in_transaction:
                 what = "rollback" if first == "ROLLBACK" else "commit"
                 raise errors.OperationalError(f"cannot {what} - no transaction is active")
-            self._end(Transaction.rollback) if first == "ROLLBACK" else self._commit_unless_failed()
+            self._end_transaction(
+                Transaction.rollback
+            ) if first == "ROLLBACK" else self._commit_or_raise_earlier_failure()
         elif first in ("SAVEPOINT", "RELEASE", "ROLLBACK"):
             name = savepoint_name(text.sql)
             self._run_statements([text], Mode.RUN, first)
@@ -849,20 +861,20 @@ class Connection:
                     self._commit()
         else:
             return None
-        return local_result()
+        return build_client_side_result()
 
     def _run_pragma(self, sql: str) -> Rows | None:
         """Run a PRAGMA that the connection handles itself. Return None for any other statement."""
-        pragma = pragma_of(sql)
+        pragma = parse_if_pragma(sql)
         if pragma is None:
             return None
         if pragma.name != "busy_timeout":
             return self._pragma_settings.run(pragma, in_transaction=self._transaction is not None)
         if pragma.value is not None:
-            self.timeout = max(_MIN_TIMEOUT_SECONDS, milliseconds(pragma.value) / 1000)
-        return local_result("timeout", round(self.timeout * 1000))
+            self.timeout = max(_MIN_TIMEOUT_SECONDS, parse_busy_timeout_ms(pragma.value) / 1000)
+        return build_client_side_result("timeout", round(self.timeout * 1000))
 
-    def _begins_transaction(self, word: str) -> bool:
+    def _should_begin_transaction(self, word: str) -> bool:
         """Return whether a statement with this first word begins a transaction."""
         if word in ("BEGIN", "SAVEPOINT"):
             return True
@@ -886,18 +898,18 @@ class Connection:
             if isinstance(self._commit_error, errors.IntegrityError):
                 raise errors.OperationalError(_COMMIT_FAILED_MESSAGE) from self._commit_error
             self._commit_error = None
-            alone = self._transaction is None and not self._begins_transaction(word)
-        seen, unsure = self._seen.bookmark, self._seen.unsure
-        with self._sharing_outcome():
+            alone = self._transaction is None and not self._should_begin_transaction(word)
+        seen, unsure = self._shared_bookmark.bookmark, self._shared_bookmark.unsure
+        with self._updating_shared_bookmark():
             if seen > self.bookmark:
                 self._session.see(seen)
-            if unsure != self._resolved_unknown_writes:
+            if unsure != self._handled_unknown_write_count:
                 self._session.see(FIRST_PRIMARY)
-            if alone and (not self._pragma_settings.changed or word in ("SELECT", "VACUUM")):
+            if alone and (not self._pragma_settings.override_sql_by_pragma or word in ("SELECT", "VACUUM")):
                 answer = self._session.answer(texts, mode=mode, timeout=self.timeout)
             else:
                 answer = self._run_in_transaction(texts, mode, word)
-        self._resolved_unknown_writes = unsure
+        self._handled_unknown_write_count = unsure
         self.total_changes += sum(one.meta.changes for one in answer.results)
         return answer
 
@@ -909,13 +921,13 @@ class Connection:
         """
         with self._transaction_lock:
             transaction, is_new = self._transaction, self._transaction is None
-            is_own = is_new and not self._begins_transaction(word)
+            is_own = is_new and not self._should_begin_transaction(word)
             if transaction is None:
                 transaction = self._session.transaction()
             if not is_own:
                 self._transaction = transaction
-            self._latest_request = mine = object()
-            settings = [*self._pragma_settings.changed.values()] if is_new else []
+            self._latest_request_marker = mine = object()
+            settings = [*self._pragma_settings.override_sql_by_pragma.values()] if is_new else []
         try:
             for text in settings:
                 transaction.answer([Statement(text)], mode=Mode.RUN, timeout=self.timeout)
@@ -925,16 +937,16 @@ class Connection:
             elif any(one.meta.changed_db for one in answer.results):
                 with self._transaction_lock:
                     if self._transaction is transaction:  # another thread may have ended it
-                        self._uncommitted_writes.mark()
+                        self._uncommitted_writes.record_write()
         except BaseException:
             if is_own:
                 transaction.rollback()
             elif is_new:  # the transaction is empty, and other writers would wait for it
-                self._end(Transaction.rollback, mine)
+                self._end_transaction(Transaction.rollback, mine)
             raise
         finally:
             if is_own:
-                self._pragma_settings.end_transaction()
+                self._pragma_settings.on_transaction_end()
         return answer
 
 
@@ -943,7 +955,7 @@ def resolve_timeout(session: Session, timeout: float) -> float:
     return session._seconds if timeout is DEFAULT_TIMEOUT else timeout  # pyright: ignore[reportPrivateUsage]
 
 
-def _apply_text_factory(rows: Batch, factory: Callable[[bytes], Any], encoding: str) -> Batch:
+def _apply_text_factory(rows: RowBatch, factory: Callable[[bytes], Any], encoding: str) -> RowBatch:
     """Return the rows with a `text_factory` applied to each text value.
 
     `encoding` converts a received string back to the bytes that the database holds.

@@ -30,7 +30,7 @@ from raylite.router.dbapi.errors import needs_new_connection
 _SUPPORTED_OPTIONS: Final = frozenset(("region", "create", "placement", "consistency", "timeout"))
 """The supported keys of OPTIONS, which are arguments of `raylite.dbapi.connect`."""
 
-_REFERRING_TABLES_SQL: Final = """
+_FOREIGN_KEY_CHILD_TABLES_SQL: Final = """
 WITH RECURSIVE found(name) AS (
     SELECT %s UNION SELECT made.name
     FROM found, sqlite_schema AS made, pragma_foreign_key_list(made.name) AS key
@@ -64,7 +64,7 @@ def _convert_placeholders(sql: str, parameters: Any) -> str:
     return sqlite.FORMAT_QMARK_REGEX.sub("?", sql).replace("%%", "%")
 
 
-class Features(DatabaseFeatures):
+class RayliteDatabaseFeatures(DatabaseFeatures):
     """The database features that Django may rely on."""
 
     test_db_allows_multiple_connections = True
@@ -75,7 +75,7 @@ class Features(DatabaseFeatures):
         return limits.PARAMETERS
 
 
-class Operations(DatabaseOperations):
+class RayliteDatabaseOperations(DatabaseOperations):
     """Django's SQLite-specific SQL for dates, strings and numbers."""
 
     def regex_lookup(self, lookup_type: str) -> str:
@@ -88,7 +88,7 @@ class Operations(DatabaseOperations):
     def _references_graph(self, table_name: str) -> list[str]:
         """Return the table and all tables whose foreign keys lead to it."""
         with self.connection.cursor() as cursor:
-            found = cursor.execute(_REFERRING_TABLES_SQL, (table_name,)).fetchall()
+            found = cursor.execute(_FOREIGN_KEY_CHILD_TABLES_SQL, (table_name,)).fetchall()
         return [name for (name,) in found]
 
     def _quote_params_for_last_executed_query(self, params: Any) -> tuple[str, ...]:
@@ -108,12 +108,12 @@ class Introspection(DatabaseIntrospection):
         ]
 
 
-class Creation(BaseDatabaseCreation):
+class TestDatabaseCreation(BaseDatabaseCreation):
     """Creates and destroys Django's test databases, in the same raylite system as the application's databases."""
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
         name: str = self._get_test_db_name()  # type: ignore[attr-defined]  # its stubs lack it
-        if not (keepdb or autoclobber or self._confirm_destroy(name)):
+        if not (keepdb or autoclobber or self._confirm_test_db_deletion(name)):
             sys.exit(1)
         if not keepdb:
             self._destroy_test_db(name, verbosity)
@@ -122,7 +122,7 @@ class Creation(BaseDatabaseCreation):
         )
         return name
 
-    def _confirm_destroy(self, name: str) -> bool:
+    def _confirm_test_db_deletion(self, name: str) -> bool:
         """Ask the user before an existing test database is destroyed, as Django's other backends do."""
         try:
             api.connect(name)
@@ -145,7 +145,7 @@ class Creation(BaseDatabaseCreation):
             return
 
 
-class Client(DatabaseClient):
+class DbshellClient(DatabaseClient):
     """The client for `manage.py dbshell -- --command "SELECT 1"`. Arguments after `--` go to `raylite execute`."""
 
     executable_name = "raylite"
@@ -166,11 +166,11 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     operators = {  # noqa: RUF012  # Django reads it from the class
         name: form for name, form in sqlite.DatabaseWrapper.operators.items() if "regex" not in name
     }
-    client_class = Client
-    creation_class = Creation  # type: ignore[assignment]  # SQLite's own is about files
-    features_class = Features
+    client_class = DbshellClient
+    creation_class = TestDatabaseCreation  # type: ignore[assignment]  # SQLite's own is about files
+    features_class = RayliteDatabaseFeatures
     introspection_class = Introspection
-    ops_class = Operations
+    ops_class = RayliteDatabaseOperations
 
     def get_connection_params(self) -> dict[str, Any]:
         """Return the arguments for `raylite.dbapi.connect`."""

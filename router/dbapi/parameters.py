@@ -12,7 +12,7 @@ from raylite.policies.query import Value
 from raylite.policies.sql.tokens import TokenKind, tokens_of_kinds
 from raylite.router.dbapi import errors
 from raylite.router.execution.conversion import Bindable
-from raylite.router.execution.parameters import sqlite_values
+from raylite.router.execution.parameters import to_sqlite_values
 
 Parameters = Sequence[Any] | Mapping[str, Any]
 """A statement's parameters: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
@@ -20,7 +20,7 @@ _TYPES_WITHOUT_ADAPTER: Final = frozenset((int, float, str, bytes, bool, type(No
 _SQLITE_TYPES: Final = frozenset((int, float, str, bytes, type(None)))
 
 
-def bound(sql: str, parameters: object) -> tuple[Value, ...]:
+def to_positional_values(sql: str, parameters: object) -> tuple[Value, ...]:
     """Return a statement's parameters as SQLite values in binding order. Raise `ProgrammingError` if one is missing.
 
     A mapping supplies the values of named parameters. Other types than SQLite's go through the adapters that are
@@ -29,11 +29,11 @@ def bound(sql: str, parameters: object) -> tuple[Value, ...]:
     if parameters.__class__ is tuple and _SQLITE_TYPES.issuperset(map(type, cast("tuple[Any]", parameters))):
         return cast("tuple[Value, ...]", parameters)
     if isinstance(parameters, Mapping):
-        return bound("", _named_values_in_order(sql, cast("Mapping[str, Any]", parameters)))
+        return to_positional_values("", _named_values_in_order(sql, cast("Mapping[str, Any]", parameters)))
     if isinstance(parameters, str | bytes) or not hasattr(parameters, "__getitem__"):
         kind = type(parameters).__name__
         raise errors.ProgrammingError(f"parameters are unsupported type: {kind}. Nothing was run")
-    return sqlite_values(
+    return to_sqlite_values(
         [
             one if type(one) in _TYPES_WITHOUT_ADAPTER else _apply_adapters(one)
             for one in cast("Iterable[Any]", parameters)
@@ -41,7 +41,7 @@ def bound(sql: str, parameters: object) -> tuple[Value, ...]:
     )
 
 
-def null_parameters(sql: str) -> list[None]:
+def null_for_each_parameter(sql: str) -> list[None]:
     """Return a NULL for each parameter of the statement."""
     numbers: dict[str, int] = {}
     count = 0

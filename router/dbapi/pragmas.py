@@ -34,19 +34,19 @@ _BOOLEAN_PRAGMAS: Final = (
     DEFER_FOREIGN_KEYS,
 )
 """The boolean PRAGMAs that a connection can turn on for its own transactions. They are off by default."""
-_EMPTY_META: Final = StatementMeta(0.0, 0, 0, False, 0, 0, 0)
+_EMPTY_STATEMENT_META: Final = StatementMeta(0.0, 0, 0, False, 0, 0, 0)
 
 
-class Settings:
+class PragmaSettings:
     """The PRAGMA settings of one connection.
 
     Attributes:
-        changed: The PRAGMAs that start each transaction, by name. `foreign_keys` comes first.
+        override_sql_by_pragma: The PRAGMAs that start each transaction, by name. `foreign_keys` comes first.
         is_like_case_sensitive: Whether `case_sensitive_like` is on.
     """
 
     def __init__(self) -> None:
-        self.changed: dict[str, str] = {}
+        self.override_sql_by_pragma: dict[str, str] = {}
         self.is_like_case_sensitive = False
 
     def run(self, pragma: Pragma, *, in_transaction: bool) -> Rows | None:
@@ -54,54 +54,54 @@ class Settings:
         name, value = pragma
         if name == "case_sensitive_like":
             self.is_like_case_sensitive = is_pragma_value_on(value or "off")
-            return local_result()
+            return build_client_side_result()
         if name == "database_list":  # the server's path is of no use to a client
-            return Rows(("seq", "name", "file"), [(0, "main", "")], _EMPTY_META)
+            return Rows(("seq", "name", "file"), [(0, "main", "")], _EMPTY_STATEMENT_META)
         if name == FOREIGN_KEYS:
             if value is None:
-                return local_result(name, int(name not in self.changed))
+                return build_client_side_result(name, int(name not in self.override_sql_by_pragma))
             if not in_transaction:  # SQLite ignores it in a transaction
                 self._set_override(name, "" if is_pragma_value_on(value) else f"PRAGMA {name}=OFF")
-            return local_result()
+            return build_client_side_result()
         if name in _BOOLEAN_PRAGMAS:
             if value is None:
-                return local_result(name, int(name in self.changed))
+                return build_client_side_result(name, int(name in self.override_sql_by_pragma))
             self._set_override(name, f"PRAGMA {name} = ON" if is_pragma_value_on(value) else "")
-            return None if in_transaction else local_result()
+            return None if in_transaction else build_client_side_result()
         if name not in _FIXED_PRAGMA_VALUES:
             return None
         return (
-            local_result(name, _FIXED_PRAGMA_VALUES[name])
+            build_client_side_result(name, _FIXED_PRAGMA_VALUES[name])
             if value is None or name in _PRAGMAS_RETURNING_NEW_VALUE
-            else local_result()
+            else build_client_side_result()
         )
 
     def check_allowed_in_batch(self, sql: str) -> None:
         """Raise `NotSupportedError` if the statement would have to turn foreign keys off inside a batch."""
-        name, value = pragma_of(sql) or ("", None)
+        name, value = parse_if_pragma(sql) or ("", None)
         if (
             name == FOREIGN_KEYS
             and value is not None
             and not is_pragma_value_on(value)
-            and name not in self.changed
+            and name not in self.override_sql_by_pragma
         ):
             raise errors.NotSupportedError(
                 "PRAGMA foreign_keys=OFF has no effect in a batch. Nothing was run. "
                 "Run it with execute() first, outside a transaction"
             )
 
-    def end_transaction(self) -> None:
+    def on_transaction_end(self) -> None:
         """Reset `defer_foreign_keys`, as SQLite does at the end of a transaction."""
-        self.changed.pop(DEFER_FOREIGN_KEYS, None)
+        self.override_sql_by_pragma.pop(DEFER_FOREIGN_KEYS, None)
 
     def _set_override(self, name: str, sql: str) -> None:
         """Store the SQL that applies a changed PRAGMA at the start of each transaction. An empty `sql` removes it."""
-        changed = {**self.changed, name: sql}
+        changed = {**self.override_sql_by_pragma, name: sql}
         names = sorted(changed, key=lambda one: one != FOREIGN_KEYS)
-        self.changed = {one: changed[one] for one in names if changed[one]}
+        self.override_sql_by_pragma = {one: changed[one] for one in names if changed[one]}
 
 
-def pragma_of(sql: str) -> Pragma | None:
+def parse_if_pragma(sql: str) -> Pragma | None:
     """Parse a PRAGMA statement, or return None for any other statement.
 
     `EXPLAIN PRAGMA` is parsed too, because SQLite applies the setting even then.
@@ -109,7 +109,7 @@ def pragma_of(sql: str) -> Pragma | None:
     return parse_pragma(sql) if first_word(sql) in ("PRAGMA", "EXPLAIN") else None
 
 
-def local_result(name: str = "", value: Value = None) -> Rows:
+def build_client_side_result(name: str = "", value: Value = None) -> Rows:
     """Build the result of a statement that the client handles without a request: one named value, or no rows."""
     rows: list[tuple[Value, ...]] = [(value,)] if name else []
-    return Rows((name,) if name else (), rows, _EMPTY_META)
+    return Rows((name,) if name else (), rows, _EMPTY_STATEMENT_META)

@@ -11,7 +11,7 @@ from raylite.policies.query import Value
 RowFactory = Callable[[Any, tuple[Value, ...]], Any]
 
 
-class _DescribedCursor(Protocol):
+class _CursorWithDescription(Protocol):
     """The interface that `Row` needs from a cursor: its column descriptions."""
 
     @property
@@ -34,7 +34,7 @@ class Row(Sequence[Value]):
 
     __slots__ = ("_names", "_values")
 
-    def __init__(self, cursor: _DescribedCursor, values_: tuple[Value, ...]) -> None:
+    def __init__(self, cursor: _CursorWithDescription, values_: tuple[Value, ...]) -> None:
         self._names = tuple(column[0] for column in cursor.description or ())
         self._values = values_
 

@@ -23,7 +23,7 @@ from raylite.policies.query import Answer, Mode, Statement
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.router.client.sync import Transaction
 from raylite.router.dbapi.errors import needs_new_connection
-from raylite.router.execution.cursors import Batch, RemainingBatches
+from raylite.router.execution.cursors import RowBatch, ServerCursorReader
 
 if TYPE_CHECKING:
     from sqlalchemy.engine.interfaces import ConnectArgsType, DBAPIConnection, DBAPIModule, IsolationLevel
@@ -53,7 +53,7 @@ class RayliteDialect(SQLiteDialect):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._seen = dbapi.Seen()
+        self._shared_bookmark = dbapi.Seen()
 
     @classmethod
     def import_dbapi(cls) -> DBAPIModule:
@@ -68,7 +68,7 @@ class RayliteDialect(SQLiteDialect):
     def create_connect_args(self, url: URL) -> ConnectArgsType:
         """Convert `raylite:///NAME?region=weur` or `raylite://NAME` to the arguments of `connect`."""
         options: dict[str, Any] = {
-            "name": url.database or url.host, "seen": self._seen, "consistency": FIRST_PRIMARY
+            "name": url.database or url.host, "seen": self._shared_bookmark, "consistency": FIRST_PRIMARY
         }  # fmt: skip
         unknown = sorted(set(url.query) - set(_URL_OPTION_PARSERS))
         if unknown or url.username or url.password or url.port or (url.database and url.host):
@@ -87,7 +87,7 @@ class RayliteDialect(SQLiteDialect):
         """
         if not needs_new_connection(e):
             return False
-        self._seen.bookmark = ""
+        self._shared_bookmark.bookmark = ""
         return True
 
     # Transactions, as Python's `sqlite3` has them
@@ -204,7 +204,7 @@ class _AsyncCursor(dbapi.Cursor):
 
     async def _async_soft_close(self) -> None:
         """Fetch all rows, because SQLAlchemy reads them outside its greenlet, where waiting would block the loop."""
-        if self._later is not None:
+        if self._remaining_batches is not None:
             await util.greenlet_spawn(self._buffer_rows, None)
 
 
@@ -227,19 +227,19 @@ class _AsyncConnection(dbapi.Connection):
     def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
         return _run_on_thread(self._thread, super()._run_statements, texts, mode, word)
 
-    def _commit_chunks(self, texts: Iterator[Statement], word: str) -> int:
-        return _run_on_thread(self._thread, super()._commit_chunks, texts, word)
+    def _run_chunks_in_own_transaction(self, texts: Iterator[Statement], word: str) -> int:
+        return _run_on_thread(self._thread, super()._run_chunks_in_own_transaction, texts, word)
 
-    def next_batch(self, later: RemainingBatches) -> Batch:
+    def next_batch(self, later: ServerCursorReader) -> RowBatch:
         """Fetch the next rows of a large result on the connection's thread."""
         return _run_on_thread(self._thread, super().next_batch, later)
 
-    def _end(self, end: Callable[[Transaction], object], since: object = None) -> None:
+    def _end_transaction(self, end: Callable[[Transaction], object], since: object = None) -> None:
         # A rollback does not block, and must not queue behind the statement that it interrupts.
         if end is Transaction.rollback:
-            super()._end(end, since)
+            super()._end_transaction(end, since)
         else:
-            _run_on_thread(self._thread, super()._end, end)
+            _run_on_thread(self._thread, super()._end_transaction, end)
 
     def close(self) -> None:
         """Close the connection and stop its thread."""

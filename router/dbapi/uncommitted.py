@@ -19,25 +19,27 @@ class UncommittedWrites:
     """Tracks whether one connection has uncommitted writes. The connection's lock protects it."""
 
     def __init__(self) -> None:
-        self._opened_at = _caller_location()
-        self._finalizer: weakref.finalize[[str, int], UncommittedWrites] | None = None
+        self._connect_call_location = _caller_location()
+        self._warning_finalizer: weakref.finalize[[str, int], UncommittedWrites] | None = None
 
     def __bool__(self) -> bool:
-        return self._finalizer is not None and self._finalizer.alive
+        return self._warning_finalizer is not None and self._warning_finalizer.alive
 
-    def mark(self) -> None:
+    def record_write(self) -> None:
         """Record an uncommitted write, so that garbage collection or interpreter exit emits a warning until `clear`."""
         if not self:
-            self._finalizer = weakref.finalize(self, _warn_discarded_writes, self._opened_at, os.getpid())
+            self._warning_finalizer = weakref.finalize(
+                self, _warn_discarded_writes, self._connect_call_location, os.getpid()
+            )
 
     def clear(self) -> None:
         """Cancel the pending warning, because the transaction has ended."""
-        if self._finalizer is not None:
-            self._finalizer.detach()
+        if self._warning_finalizer is not None:
+            self._warning_finalizer.detach()
 
     def warn(self) -> None:
         """Emit an `UncommittedWritesWarning` now."""
-        _warn_discarded_writes(self._opened_at, os.getpid())
+        _warn_discarded_writes(self._connect_call_location, os.getpid())
 
 
 def _caller_location() -> str:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from raylite.policies.config import Config
-from raylite.policies.query import Mode, OwnSql, Query, Statement, Value
-from raylite.router.execution.parameters import checked_statement, timeout_seconds
+from raylite.policies.query import InternalSqlText, Mode, Query, Statement, Value
+from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.router.execution.results import (
     TimedAnswer,
     answer_or_raise,
@@ -33,7 +33,9 @@ class Asker(Protocol):
         """The system's timeouts and limits."""
         ...
 
-    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
+    def try_read_on_calling_thread(
+        self, mode: Mode, statements: tuple[Statement, ...], seconds: float
+    ) -> TimedAnswer | None:
         """Try to run a read-only query on the calling thread.
 
         Return None if it must be sent from the event loop instead.
@@ -42,7 +44,7 @@ class Asker(Protocol):
         """
         ...
 
-    async def ask(
+    async def run_query(
         self,
         mode: Mode,
         statements: tuple[Statement, ...],
@@ -51,7 +53,7 @@ class Asker(Protocol):
     ) -> TimedAnswer:
         """Run a query and return its response, or raise its error.
 
-        `seconds` is the timeout, or None for the default. See `Router.ask` for `permit`.
+        `seconds` is the timeout, or None for the default. See `Router.run_query` for `permit`.
         """
         ...
 
@@ -59,8 +61,10 @@ class Asker(Protocol):
 async def select(
     asker: Asker, sql: str, params: tuple[Value, ...], seconds: float | None
 ) -> list[tuple[Any, ...]]:
-    """Run a SELECT that raylite itself issues, not the application, and return its rows. See `OwnSql`."""
-    asked = await asker.ask(Mode.RUN, (checked_statement(Mode.RUN, OwnSql(sql), params),), seconds)
+    """Run a SELECT that raylite itself issues, not the application, and return its rows. See `InternalSqlText`."""
+    asked = await asker.run_query(
+        Mode.RUN, (build_validated_statement(Mode.RUN, InternalSqlText(sql), params),), seconds
+    )
     return asked.answer.results[0].rows
 
 
@@ -79,19 +83,21 @@ class PrimaryAsker:
         self._primary = not (at and anywhere)
 
     @property
-    def is_past(self) -> bool:
+    def is_reading_past_state(self) -> bool:
         """Whether the queries read the database as it was at an earlier bookmark."""
         return bool(self._at)
 
-    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
-        """Try to run a fast read on the primary from the calling thread. See `Asker.read`."""
+    def try_read_on_calling_thread(
+        self, mode: Mode, statements: tuple[Statement, ...], seconds: float
+    ) -> TimedAnswer | None:
+        """Try to run a fast read on the primary from the calling thread. See `Asker.try_read_on_calling_thread`."""
         if self._at or not seconds:
             return None
         query = Query(self.database_id, mode, statements, "", seconds, primary=True, expect_read=True)
-        reply = self.router.read(query, None, waits=True)
+        reply = self.router.try_read_on_calling_thread(query, None, waits=True)
         return answer_or_raise(reply) if reply else None
 
-    async def ask(
+    async def run_query(
         self,
         mode: Mode,
         statements: tuple[Statement, ...],
@@ -99,6 +105,6 @@ class PrimaryAsker:
         permit: WritePermit | None = None,
     ) -> TimedAnswer:
         """Run a query and return its response. If the caller is cancelled, a write may still take effect."""
-        given = timeout_seconds(seconds, self.seconds, self.config)
+        given = resolve_timeout_seconds(seconds, self.seconds, self.config)
         query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
-        return answer_or_raise(await self.router.ask(query, permit))
+        return answer_or_raise(await self.router.run_query(query, permit))

@@ -14,7 +14,7 @@ from typing import TypeVar
 from raylite.actors.platform.executor import DaemonExecutor
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown, Unreachable
-from raylite.router.execution.exit_order import at_exit
+from raylite.router.execution.exit_order import register_exit_handler
 
 import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite.actors` must come first
 
@@ -33,7 +33,7 @@ class BackgroundLoop:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         os.register_at_fork(after_in_child=self._reset_after_fork)
-        at_exit(self.stop)
+        register_exit_handler(self.stop)
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -49,7 +49,7 @@ class BackgroundLoop:
             return self._loop
 
     @property
-    def running(self) -> asyncio.AbstractEventLoop | None:
+    def loop_if_started(self) -> asyncio.AbstractEventLoop | None:
         """The background event loop, or None if it has not been started."""
         return self._loop
 
@@ -90,7 +90,7 @@ class BackgroundLoop:
             self._loop = self._thread = None
         if loop is not None and thread is not None:
             loop.call_soon_threadsafe(loop.stop)
-            thread.join(limits.CLOSE_SECONDS)
+            thread.join(limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)
 
     def _reset_after_fork(self) -> None:
         """Discard the loop in a forked child, which inherits the loop but not its thread."""
@@ -110,7 +110,7 @@ def _start_task(work: Coroutine[object, object, T], answer: Future[T]) -> None:
     task = asyncio.ensure_future(work)
     loop = task.get_loop()
     answer.add_done_callback(lambda _: None if task.done() else _cancel_task(loop, task))
-    task.add_done_callback(lambda _: _copy_outcome(task, answer))
+    task.add_done_callback(lambda _: _copy_task_result_to_future(task, answer))
 
 
 def _wait_for_result(answer: Future[T], seconds: float) -> T:
@@ -133,7 +133,7 @@ def _cancel_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> None
         loop.call_soon_threadsafe(task.cancel)
 
 
-def _copy_outcome(task: asyncio.Task[T], answer: Future[T]) -> None:
+def _copy_task_result_to_future(task: asyncio.Task[T], answer: Future[T]) -> None:
     """Copy a finished task's result or exception to `answer`, unless the caller has cancelled that future."""
     failure = CancelledError() if task.cancelled() else task.exception()
     if not answer.set_running_or_notify_cancel():
@@ -164,7 +164,7 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
 background = BackgroundLoop()
 
 
-def run_read_only(work: Coroutine[object, object, T], seconds: float | None = None) -> T:
+def run_read_only_coroutine(work: Coroutine[object, object, T], seconds: float | None = None) -> T:
     """Run a coroutine that writes no data on the background loop, and return its result.
 
     Because nothing can have been written, `OutcomeUnknown` is converted to `Unreachable`.

@@ -27,7 +27,7 @@ class _NumpyValue(Protocol):
 Bindable = bool | int | float | str | Buffer | datetime.date | datetime.time | _NumpyValue | None
 """The types of the values that `Statement.bind` accepts."""
 
-_NUMERIC_KINDS: Final = "biufc"
+_NUMERIC_DTYPE_KINDS: Final = "biufc"
 """The values of NumPy's `dtype.kind` for arrays of numbers."""
 
 
@@ -45,7 +45,7 @@ def to_sqlite_value(value: object, position: int) -> Value:
         case bytes() | bytearray():
             return bytes(value)
         case _:
-            return _convert_other_type(value, position)
+            return _convert_non_sqlite_type(value, position)
 
 
 def type_name(value: object) -> str:
@@ -54,7 +54,7 @@ def type_name(value: object) -> str:
     return f"{kind.__module__}.{kind.__name__}".removeprefix("builtins.")
 
 
-def _convert_other_type(value: Any, position: int) -> Value:
+def _convert_non_sqlite_type(value: Any, position: int) -> Value:
     numpy, pandas, arrow = map(sys.modules.get, ("numpy", "pandas", "pyarrow"))
     if pandas and (value is pandas.NA or value is pandas.NaT):
         return None
@@ -69,7 +69,7 @@ def _convert_other_type(value: Any, position: int) -> Value:
         return _convert_numpy_array(value, position)
     if arrow and isinstance(value, arrow.Scalar):
         return to_sqlite_value(value.as_py(), position)
-    return _buffer_bytes(value, position)
+    return _buffer_to_bytes(value, position)
 
 
 def _convert_numpy_scalar(value: Any, position: int) -> Value:
@@ -96,7 +96,7 @@ def _convert_numpy_array(value: Any, position: int) -> Value:
     masked = sys.modules.get("numpy.ma")
     if value.ndim == 0:
         return None if masked and masked.is_masked(value) else to_sqlite_value(value[()], position)
-    if value.dtype.kind not in _NUMERIC_KINDS or (masked and masked.is_masked(value)):
+    if value.dtype.kind not in _NUMERIC_DTYPE_KINDS or (masked and masked.is_masked(value)):
         raise ParameterError(
             f"parameter {position}: this array of {value.dtype} cannot be stored as a blob",
             "An array must hold only numbers, none of them masked. For `IN`, bind each element separately.",
@@ -104,7 +104,7 @@ def _convert_numpy_array(value: Any, position: int) -> Value:
     return bytes(value.tobytes())
 
 
-def _buffer_bytes(value: Any, position: int) -> bytes:
+def _buffer_to_bytes(value: Any, position: int) -> bytes:
     try:
         view = memoryview(value)
     except (TypeError, ValueError, BufferError):

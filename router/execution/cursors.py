@@ -16,14 +16,14 @@ from raylite.policies.query import Answer, Mode, Rows, Statement, Value
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import background
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
-from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import Meta, TimedAnswer, results_of
 from raylite.router.query.cursor import BatchFetcher
 from raylite.router.query.router import Router
 
-Batch = list[tuple[Value, ...]]
+RowBatch = list[tuple[Value, ...]]
 
-_BATCH_DECODER: Final = msgspec.msgpack.Decoder(Batch)
+_BATCH_DECODER: Final = msgspec.msgpack.Decoder(RowBatch)
 
 
 def with_cursor_request(statement: Statement) -> Statement:
@@ -31,7 +31,7 @@ def with_cursor_request(statement: Statement) -> Statement:
     return msgspec.structs.replace(statement, batch_bytes=limits.CURSOR_BATCH_BYTES)
 
 
-class RemainingBatches:
+class ServerCursorReader:
     """Reads the row batches that follow a query's first response from a server-side cursor.
 
     Garbage collection closes the cursor.
@@ -51,68 +51,70 @@ class RemainingBatches:
     def __init__(
         self, router: Router, answer: Answer, seconds: float, loop: asyncio.AbstractEventLoop
     ) -> None:
-        self._database, self._seconds, self._loop = router.name, seconds, loop
+        self._database_name, self._batch_timeout_seconds, self._loop = router.name, seconds, loop
         self._fetcher = BatchFetcher(router, answer.served_by, answer.cursor)
         self._error: Error | None = None
         self.is_complete = False
-        self._call_soon(self._fetcher.start)
+        self._schedule_on_loop(self._fetcher.start)
 
     def __del__(self) -> None:
         self.close()
 
-    def note_use(self) -> None:
+    def keep_cursor_alive(self) -> None:
         """Keep the cursor open, because the program is still reading an earlier batch."""
         self._fetcher.was_recently_read = True
 
-    def next_blocking(self) -> Batch:
+    def next_batch_blocking(self) -> RowBatch:
         """Wait on the calling thread for the next batch. The router must run on the background loop."""
-        self._check()
+        self._raise_if_failed()
         try:
-            wait = self._seconds + limits.THREAD_GRACE_SECONDS
-            return self._decode(background.run(self._fetcher.take(self._seconds), wait))
+            wait = self._batch_timeout_seconds + limits.BLOCKING_CALL_GRACE_SECONDS
+            return self._decode_batch(
+                background.run(self._fetcher.take_next_batch(self._batch_timeout_seconds), wait)
+            )
         except BaseException as error:  # noqa: BLE001 - raised again
-            self._fail(error)
+            self._close_and_raise(error)
 
-    async def next(self) -> Batch:
+    async def next_batch(self) -> RowBatch:
         """Wait for the next batch of rows, and return it."""
-        self._check()
+        self._raise_if_failed()
         try:
-            return self._decode(await self._fetcher.take(self._seconds))
+            return self._decode_batch(await self._fetcher.take_next_batch(self._batch_timeout_seconds))
         except BaseException as error:  # noqa: BLE001 - raised again
-            self._fail(error)
+            self._close_and_raise(error)
 
     def close(self) -> None:
         """Close the cursor without waiting for the server. Any thread may call this."""
-        self._call_soon(self._fetcher.close)
+        self._schedule_on_loop(self._fetcher.close)
 
-    async def release(self) -> None:
+    async def close_and_wait(self) -> None:
         """Close the server-side cursor, and wait briefly for the server to acknowledge that."""
         await asyncio.shield(self._fetcher.close())
 
-    def _check(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._error is not None:
             raise self._error.with_traceback(None)
 
-    def _decode(self, batch: CursorBatch) -> Batch:
+    def _decode_batch(self, batch: CursorBatch) -> RowBatch:
         try:
-            rows = _BATCH_DECODER.decode(batch.data)
+            rows = _BATCH_DECODER.decode(batch.encoded_rows)
         except ValueError as error:
-            raise CursorLost(self._database, f"a batch of rows is damaged: {error}") from error
+            raise CursorLost(self._database_name, f"a batch of rows is damaged: {error}") from error
         self.is_complete = batch.is_last
         return rows
 
-    def _fail(self, error: BaseException) -> NoReturn:
+    def _close_and_raise(self, error: BaseException) -> NoReturn:
         self.is_complete = False
         self.close()
         if isinstance(error, OutcomeUnknown):  # the background loop has ended or is blocked
-            self._error = CursorLost(self._database, error.reason)
+            self._error = CursorLost(self._database_name, error.reason)
             raise self._error from None
         self._error = (
-            error if isinstance(error, Error) else CursorLost(self._database, "a fetch was interrupted")
+            error if isinstance(error, Error) else CursorLost(self._database_name, "a fetch was interrupted")
         )
         raise error
 
-    def _call_soon(self, callback: Callable[[], object]) -> None:
+    def _schedule_on_loop(self, callback: Callable[[], object]) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed, so the cursor expires
             self._loop.call_soon_threadsafe(callback)
 
@@ -124,7 +126,7 @@ class _RowStreamBase:
         self, router: Router, asked: TimedAnswer, seconds: float, loop: asyncio.AbstractEventLoop
     ) -> None:
         answer, first = asked.answer, asked.answer.results[0]
-        self._later = RemainingBatches(router, answer, seconds, loop) if answer.cursor else None
+        self._remaining_batches = ServerCursorReader(router, answer, seconds, loop) if answer.cursor else None
         self._first_batch, self._is_closed = first.rows, False
         empty = msgspec.structs.replace(answer, results=[Rows(first.columns, [], first.meta)])
         self.columns: tuple[str, ...] = first.columns
@@ -138,21 +140,21 @@ class _RowStreamBase:
             "pickling a row stream", "Pass the statement, and call `stream()` in the other process."
         )
 
-    def _take_first_batch(self) -> Batch:
+    def _take_first_batch(self) -> RowBatch:
         if self._is_closed:
             raise ParameterError("cannot read rows, because the stream is closed", "Run the statement again.")
         first, self._first_batch = self._first_batch, []
         return first
 
-    def _rows_keeping_cursor_open(self, batch: Batch) -> Iterator[tuple[Value, ...]]:
+    def _iterate_rows_with_keepalive(self, batch: RowBatch) -> Iterator[tuple[Value, ...]]:
         for row in batch:
             self.note_use()
             yield row
 
     def note_use(self) -> None:
         """Internal: keep the cursor open, because the program is still reading a batch."""
-        if self._later is not None:
-            self._later.note_use()
+        if self._remaining_batches is not None:
+            self._remaining_batches.keep_cursor_alive()
 
 
 class RowStream(_RowStreamBase, BlockingIterator):
@@ -166,23 +168,23 @@ class RowStream(_RowStreamBase, BlockingIterator):
         meta: Metadata about the statement's execution, as of the first batch.
     """
 
-    def __next__(self) -> Batch:
+    def __next__(self) -> RowBatch:
         if first := self._take_first_batch():
             return first
-        if self._later is None or self._later.is_complete:
+        if self._remaining_batches is None or self._remaining_batches.is_complete:
             raise StopIteration
-        return self._later.next_blocking()
+        return self._remaining_batches.next_batch_blocking()
 
     def rows(self) -> Iterator[tuple[Value, ...]]:
         """Return an iterator over the single rows of the remaining batches."""
         for batch in self:
-            yield from self._rows_keeping_cursor_open(batch)
+            yield from self._iterate_rows_with_keepalive(batch)
 
     def close(self) -> None:
         """Stop the statement and discard the unread rows. Do nothing if the stream is already closed."""
         self._first_batch, self._is_closed = [], True
-        if self._later is not None:
-            self._later.close()
+        if self._remaining_batches is not None:
+            self._remaining_batches.close()
 
 
 class AsyncRowStream(_RowStreamBase, AsyncioIterator):
@@ -193,28 +195,28 @@ class AsyncRowStream(_RowStreamBase, AsyncioIterator):
         meta: Metadata about the statement's execution, as of the first batch.
     """
 
-    async def __anext__(self) -> Batch:
+    async def __anext__(self) -> RowBatch:
         if first := self._take_first_batch():
             return first
-        if self._later is None or self._later.is_complete:
+        if self._remaining_batches is None or self._remaining_batches.is_complete:
             raise StopAsyncIteration
-        return await self._later.next()
+        return await self._remaining_batches.next_batch()
 
     async def rows(self) -> AsyncIterator[tuple[Value, ...]]:
         """Return an asynchronous iterator over the single rows of the remaining batches."""
         async for batch in self:
-            for row in self._rows_keeping_cursor_open(batch):
+            for row in self._iterate_rows_with_keepalive(batch):
                 yield row
 
     async def close(self) -> None:
         """Stop the statement and discard the unread rows. See `RowStream.close`."""
         self._first_batch, self._is_closed = [], True
-        if self._later is not None:
-            await self._later.release()
+        if self._remaining_batches is not None:
+            await self._remaining_batches.close_and_wait()
 
 
-async def open_stream(asker: Asker, statement: Statement, seconds: float | None) -> AsyncRowStream:
+async def open_row_stream(asker: Asker, statement: Statement, seconds: float | None) -> AsyncRowStream:
     """Run a statement and return its rows in batches. `seconds` limits each batch, and None means the default."""
-    batch_seconds = timeout_seconds(seconds, asker.config.query_seconds, asker.config)
-    asked = await asker.ask(Mode.RUN, (with_cursor_request(statement),), seconds)
+    batch_seconds = resolve_timeout_seconds(seconds, asker.config.query_seconds, asker.config)
+    asked = await asker.run_query(Mode.RUN, (with_cursor_request(statement),), seconds)
     return AsyncRowStream(asker.router, asked, batch_seconds, asyncio.get_running_loop())

@@ -18,7 +18,7 @@ atexit.register(_ray_exit_handler.close)
 atexit.register(_exit_handlers.close)
 
 
-def at_exit(handler: Callable[[], object]) -> None:
+def register_exit_handler(handler: Callable[[], object]) -> None:
     """Register an exit handler that runs after those the program added since `import raylite`, before Ray's."""
     _exit_handlers.callback(handler)
 

@@ -47,7 +47,7 @@ class AsyncioIterator(NotJsonEncodable):
         raise NotImplementedError
 
 
-class SingleConsumerWait:
+class SingleConsumerWaiter:
     """Lets one consumer at a time wait for an iterator's next item, and lets any thread end that wait.
 
     Args:
@@ -59,22 +59,22 @@ class SingleConsumerWait:
     """
 
     def __init__(self, busy_message: str, busy_advice: str) -> None:
-        self._busy = busy_message, busy_advice
-        self._task: asyncio.Task[object] | None = None
+        self._second_consumer_error_args = busy_message, busy_advice
+        self._fetch_task: asyncio.Task[object] | None = None
         self.is_closed = False
 
     async def wait(self, fetch: Callable[[], Coroutine[object, object, T]]) -> T | None:
         """Await `fetch` and return its result, or return None if `close` is called first."""
         if self.is_closed:
             return None
-        if self._task is not None:
-            raise ParameterError(*self._busy)
-        self._task = task = asyncio.create_task(fetch())
+        if self._fetch_task is not None:
+            raise ParameterError(*self._second_consumer_error_args)
+        self._fetch_task = task = asyncio.create_task(fetch())
         try:
             if not self.is_closed:  # another thread's `close` may have missed the task
                 await asyncio.wait([task])
         finally:
-            self._task = None
+            self._fetch_task = None
             task.cancel()
             task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         return None if self.is_closed else task.result()
@@ -82,6 +82,6 @@ class SingleConsumerWait:
     def close(self) -> None:
         """End the current wait and all later ones. Any thread may call this method."""
         self.is_closed = True
-        if (task := self._task) is not None:
+        if (task := self._fetch_task) is not None:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 task.get_loop().call_soon_threadsafe(task.cancel)

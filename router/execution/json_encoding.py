@@ -11,18 +11,18 @@ from typing import Final, NoReturn, TypeVar
 
 T = TypeVar("T")
 
-_as_dataclass: Final = dataclasses.dataclass(init=False, repr=False, eq=False, match_args=False)
+_dataclass_decorator: Final = dataclasses.dataclass(init=False, repr=False, eq=False, match_args=False)
 
 
-def encodes_as_object(cls: type[T]) -> type[T]:
+def make_json_encodable(cls: type[T]) -> type[T]:
     """Decorate a `msgspec.Struct` so that web frameworks encode it as a JSON object of its fields.
 
     Its methods stay unchanged.
     """
-    return _as_dataclass(cls)
+    return _dataclass_decorator(cls)
 
 
-class _UnreadableField:
+class _RaisingFieldDescriptor:
     """A dataclass field that raises when it is read, so that JSON encoders reject the object that has it."""
 
     def __get__(self, instance: object, owner: type) -> NoReturn:
@@ -39,7 +39,7 @@ class _NotEncodableError(TypeError, AttributeError):
     """
 
 
-@_as_dataclass
+@_dataclass_decorator
 class NotJsonEncodable:
     """A base class that makes the JSON encoders of web frameworks reject an iterator.
 
@@ -47,4 +47,4 @@ class NotJsonEncodable:
     """
 
     __slots__ = ()
-    _as_json: object = _UnreadableField()
+    _field_that_raises_on_encoding: object = _RaisingFieldDescriptor()

@@ -11,9 +11,9 @@ from typing import Any, Final, TypeVar
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.policies.query import Mode, OwnSql, Query, Statement, Value
+from raylite.policies.query import InternalSqlText, Mode, Query, Statement, Value
 from raylite.policies.sql.tokens import TokenKind, tokens_of_kinds
-from raylite.policies.sql.validation import check
+from raylite.policies.sql.validation import validate_query
 from raylite.router.execution.conversion import Bindable, to_sqlite_value, type_name
 
 T = TypeVar("T")
@@ -24,19 +24,19 @@ _PARAMETER_NAME_CACHE_SIZE: Final = 16
 """The number of statements whose parameter names are cached, so that `executemany` parses its SQL only once."""
 
 
-def sqlite_values(given: Iterable[object]) -> tuple[Value, ...]:
+def to_sqlite_values(given: Iterable[object]) -> tuple[Value, ...]:
     """Convert bound values to SQLite's types. Raise `ParameterError` for an unsupported type."""
     return tuple([to_sqlite_value(one, position) for position, one in enumerate(given, 1)])
 
 
-def bound_statement(sql: str, params: Parameters) -> Statement:
+def bind_statement(sql: str, params: Parameters) -> Statement:
     """Return a validated statement with its values converted to SQLite's types."""
     if params.__class__ is not tuple and params.__class__ is not list:
-        params = _in_parameter_order(checked_statement(Mode.RUN, sql).sql, params)
-    return checked_statement(Mode.RUN, sql, sqlite_values(params))
+        params = _order_parameter_values(build_validated_statement(Mode.RUN, sql).sql, params)
+    return build_validated_statement(Mode.RUN, sql, to_sqlite_values(params))
 
 
-def checked_statement(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -> Statement:
+def build_validated_statement(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -> Statement:
     """Build and validate a `Statement` from one SQL statement or a script.
 
     Raise the same errors as the server would.
@@ -44,13 +44,15 @@ def checked_statement(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -
     if not isinstance(sql, str):
         raise ParameterError(f"the SQL must be a str, not {type_name(sql)}")
     statement = (
-        Statement(str(sql), params, is_own=True) if sql.__class__ is OwnSql else Statement(sql, params)
+        Statement(str(sql), params, is_own=True)
+        if sql.__class__ is InternalSqlText
+        else Statement(sql, params)
     )
-    check(Query("", mode, (statement,), "", 0.0))
+    validate_query(Query("", mode, (statement,), "", 0.0))
     return statement
 
 
-def _in_parameter_order(sql: str, params: Any) -> tuple[Any, ...]:
+def _order_parameter_values(sql: str, params: Any) -> tuple[Any, ...]:
     """Return the values of a sequence, a NumPy row or a mapping in the order of the statement's parameters."""
     if isinstance(params, Mapping):
         names = _parameter_names(sql)
@@ -81,36 +83,36 @@ def _parameter_names(sql: str) -> tuple[str, ...]:
     return tuple(marker[1:] for marker in markers)
 
 
-def statement_with_rows(sql: str, rows: Iterable[object]) -> Statement:
+def build_executemany_statement(sql: str, rows: Iterable[object]) -> Statement:
     """Build and validate the statement for an `executemany`, with one row of values for each execution.
 
     Raise the same errors as the server would.
 
     The statement has no rows if `rows` is empty. The server rejects such a statement.
     """
-    text, given = checked_statement(Mode.RUN, sql).sql, list[tuple[Value, ...]]()
+    text, given = build_validated_statement(Mode.RUN, sql).sql, list[tuple[Value, ...]]()
     for row in rows:
         try:
-            given.append(row if row.__class__ is tuple else _in_parameter_order(text, row))
+            given.append(row if row.__class__ is tuple else _order_parameter_values(text, row))
         except ParameterError as error:
-            raise _error_in_row(len(given) + 1, error) from None
+            raise _add_row_number_to_error(len(given) + 1, error) from None
     if not _SQLITE_TYPES.issuperset(map(type, chain.from_iterable(given))):
         for at, row in enumerate(given):
             try:
-                given[at] = sqlite_values(row)
+                given[at] = to_sqlite_values(row)
             except ParameterError as error:
-                raise _error_in_row(at + 1, error) from None
+                raise _add_row_number_to_error(at + 1, error) from None
     statement = Statement(text, (), tuple(given))
     if given:
-        check(Query("", Mode.MANY, (statement,), "", 0.0))
+        validate_query(Query("", Mode.MANY, (statement,), "", 0.0))
     return statement
 
 
-def _error_in_row(number: int, error: ParameterError) -> ParameterError:
+def _add_row_number_to_error(number: int, error: ParameterError) -> ParameterError:
     return ParameterError(f"row {number}: {error.message}", error.advice)
 
 
-def timeout_seconds(timeout: object, default: float, config: Config) -> float:
+def resolve_timeout_seconds(timeout: object, default: float, config: Config) -> float:
     """Return a timeout in seconds, or `default` for None.
 
     Raises:
@@ -128,7 +130,7 @@ def timeout_seconds(timeout: object, default: float, config: Config) -> float:
     return float(timeout)
 
 
-def checked_statement_iterable(statements: Iterable[T]) -> Iterable[T]:
+def validate_statement_iterable(statements: Iterable[T]) -> Iterable[T]:
     """Return `statements` if it is an iterable of statements, as a batch requires.
 
     Raise `ParameterError` for anything else, such as a single statement.
@@ -141,7 +143,7 @@ def checked_statement_iterable(statements: Iterable[T]) -> Iterable[T]:
     return statements
 
 
-def checked_batch(texts: Sequence[Statement]) -> tuple[Statement, ...]:
+def validate_batch_size(texts: Sequence[Statement]) -> tuple[Statement, ...]:
     """Return the statements of a batch as a tuple.
 
     Raise `ParameterError` if the batch is empty, and `LimitExceeded` if it has too many statements.

@@ -15,10 +15,10 @@ _HTML_PREVIEW_ROWS: Final = 20
 _HTML_PREVIEW_COLUMNS: Final = 50
 _HTML_CELL_CHARACTERS: Final = 200
 
-Table = Sequence[Sequence[Value]]
+ResultRows = Sequence[Sequence[Value]]
 
 
-def format_text_preview(columns: Sequence[str], rows: Table, changes: int) -> str:
+def format_text_preview(columns: Sequence[str], rows: ResultRows, changes: int) -> str:
     """Format a result's size, first columns and first rows as one line of text."""
     if not columns:
         return _describe_size(columns, rows, changes)
@@ -29,7 +29,7 @@ def format_text_preview(columns: Sequence[str], rows: Table, changes: int) -> st
     return f"{head}: {', '.join(shown)}" if shown else head
 
 
-def format_html_preview(columns: Sequence[str], rows: Table, changes: int) -> str:
+def format_html_preview(columns: Sequence[str], rows: ResultRows, changes: int) -> str:
     """Return a table of the first rows for a notebook, and the size of the result."""
     size = _describe_size(columns, rows, changes)
     if not columns:
@@ -44,7 +44,7 @@ def format_html_preview(columns: Sequence[str], rows: Table, changes: int) -> st
     )
 
 
-def _describe_size(columns: Sequence[str], rows: Table, changes: int) -> str:
+def _describe_size(columns: Sequence[str], rows: ResultRows, changes: int) -> str:
     if not columns:
         return _count_with_noun(changes, "change")
     return _count_with_noun(len(rows), "row") + (

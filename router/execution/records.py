@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final
 
 from raylite.policies.query import Value
 
-_CACHED_SHAPES: Final = 256
+_RECORD_CLASS_CACHE_SIZE: Final = 256
 """The size of the cache of `Record` subclasses, which has one subclass for each list of column names."""
 
 
@@ -34,7 +34,7 @@ class Record(tuple[Value, ...]):
         return list(self._fields)
 
 
-@lru_cache(_CACHED_SHAPES)
+@lru_cache(_RECORD_CLASS_CACHE_SIZE)
 def record_class(columns: tuple[str, ...]) -> type[Record]:
     """Return the class for rows with these columns. The class holds the names, so a row is as small as a tuple."""
     positions = {name: position for position, name in enumerate(columns)}

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, overload
 import msgspec
 
 from raylite.policies.errors import PartlyApplied, StatementError
-from raylite.policies.query import Answer, Rows, Value, from_failure
+from raylite.policies.query import Answer, Rows, Value, error_from_failure
 from raylite.router.execution import frames, previews
-from raylite.router.execution.json_encoding import encodes_as_object
+from raylite.router.execution.json_encoding import make_json_encodable
 from raylite.router.execution.records import Record, record_class
 from raylite.router.query.ports import Reply
 
@@ -23,7 +23,7 @@ Row = dict[str, Value]
 _Table = tuple[tuple[str, ...], list[tuple[Value, ...]]]
 
 
-@encodes_as_object
+@make_json_encodable
 class Timings(msgspec.Struct, frozen=True):
     """The durations of a query, in milliseconds.
 
@@ -37,7 +37,7 @@ class Timings(msgspec.Struct, frozen=True):
     round_trip_ms: float
 
 
-@encodes_as_object
+@make_json_encodable
 class Meta(msgspec.Struct, frozen=True):
     """Metadata about a statement's execution: where the statement ran, how long it took and what it changed.
 
@@ -71,7 +71,7 @@ class Meta(msgspec.Struct, frozen=True):
     total_attempts: int
 
 
-@encodes_as_object
+@make_json_encodable
 class Result(msgspec.Struct, frozen=True, dict=True):
     """The rows and metadata that one statement returned.
 
@@ -121,11 +121,11 @@ class Result(msgspec.Struct, frozen=True, dict=True):
             assert count == 2
             ```
         """
-        return next(self._unfetched, None)
+        return next(self._unfetched_rows, None)
 
     def fetchall(self) -> list[Record]:
         """Return all rows that have not been fetched, as a DB-API cursor does."""
-        return list(self._unfetched)
+        return list(self._unfetched_rows)
 
     def to_pandas(self) -> pandas.DataFrame:
         """Return the rows as a pandas data frame.
@@ -207,7 +207,7 @@ class Result(msgspec.Struct, frozen=True, dict=True):
         return tuple(self.results[0]) if self.results else (), [tuple(row.values()) for row in self.results]
 
     @cached_property
-    def _unfetched(self) -> Iterator[Record]:
+    def _unfetched_rows(self) -> Iterator[Record]:
         return iter(self)
 
 
@@ -281,4 +281,4 @@ def answer_or_raise(reply: Reply) -> TimedAnswer:
     """Return the successful response in a `Reply`, or raise the error that the `Reply` carries."""
     if isinstance(reply.answer, Answer):
         return TimedAnswer(reply.answer, reply.attempts, reply.round_trip_ms)
-    raise from_failure(reply.answer)
+    raise error_from_failure(reply.answer)

@@ -18,14 +18,14 @@ class SessionLock:
     """A first-in, first-out lock. Tasks on one event loop can wait for it. Other threads can only try to take it."""
 
     def __init__(self, name: str) -> None:
-        self._name = name
+        self._database_name = name
         self._lock = threading.Lock()
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._waiters: deque[asyncio.Future[None]] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def try_acquire(self) -> bool:
         """Take the lock if it is free and no task is waiting. Return whether it was taken."""
-        return not self._waiting and self._lock.acquire(blocking=False)
+        return not self._waiters and self._lock.acquire(blocking=False)
 
     async def acquire(self, seconds: float) -> float:
         """Wait at most `seconds` for the lock, and return how much of that time is left.
@@ -35,7 +35,7 @@ class SessionLock:
             Overloaded: Too many tasks are waiting.
         """
         deadline = boottime() + seconds
-        if len(self._waiting) >= limits.WAITING_QUERIES:
+        if len(self._waiters) >= limits.WAITING_QUERIES:
             raise Overloaded(
                 f"the session's queue is full ({limits.WAITING_QUERIES:,} queries are waiting)",
                 limits.WAITING_QUERIES,
@@ -43,7 +43,7 @@ class SessionLock:
             )
         self._loop = asyncio.get_running_loop()
         waiter = self._loop.create_future()
-        self._waiting.append(waiter)
+        self._waiters.append(waiter)
         self._grant_to_next_waiter()  # another thread may have just released the lock
         try:
             async with asyncio.timeout(seconds):
@@ -52,10 +52,10 @@ class SessionLock:
             if waiter.done():
                 self.release()
             else:
-                self._waiting.remove(waiter)
+                self._waiters.remove(waiter)
             if isinstance(error, TimeoutError):
                 raise Unreachable(
-                    f"database {self._name!r}",
+                    f"database {self._database_name!r}",
                     "the query timed out waiting for an earlier query in the same session",
                     "Try again, or use a separate session for each concurrent query.",
                 ) from None
@@ -65,10 +65,10 @@ class SessionLock:
     def release(self) -> None:
         """Release the lock. Any thread may call this method."""
         self._lock.release()
-        if self._waiting and self._loop is not None:
+        if self._waiters and self._loop is not None:
             self._loop.call_soon_threadsafe(self._grant_to_next_waiter)
 
     def _grant_to_next_waiter(self) -> None:
         """Give the lock to the first waiting task, if the lock is free."""
-        if self._waiting and self._lock.acquire(blocking=False):
-            self._waiting.popleft().set_result(None)
+        if self._waiters and self._lock.acquire(blocking=False):
+            self._waiters.popleft().set_result(None)

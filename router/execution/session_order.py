@@ -19,11 +19,11 @@ from raylite.policies.errors import (
     OutcomeUnknown,
     Unreachable,
 )
-from raylite.policies.query import Answer, Dialect, Failure, Mode, Query, Statement, from_failure
+from raylite.policies.query import Answer, Dialect, Failure, Mode, Query, Statement, error_from_failure
 from raylite.policies.session import FIRST_PRIMARY, SessionState
 from raylite.policies.sql.tokens import first_word
 from raylite.router.execution.askers import PrimaryAsker
-from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import (
     TimedAnswer,
     answer_or_raise,
@@ -34,7 +34,7 @@ from raylite.router.query.request import QueryRequest
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
 
-_ROW_WRITES: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
+_ROW_WRITE_KEYWORDS: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
 """The first keywords of the SQL statements that update the value of SQLite's `changes()` function."""
 
 
@@ -62,7 +62,7 @@ class SessionAsker:
         only_reads: bool = False,
     ) -> None:
         self.router, self.database_id, self.seconds = router, database_id, seconds
-        self.state, self._dialect, self._only_reads = state, dialect, only_reads
+        self.snapshot_state, self._dialect, self._only_reads = state, dialect, only_reads
         self.config = router.config
         self.doubts: dict[bytes, Query] = {}
         self.recalls = (0, 0) if dialect is Dialect.RAYLITE else None
@@ -78,17 +78,19 @@ class SessionAsker:
         before the bookmark, because another thread advances the bookmark before it removes a resolved write.
         """
         doubts = {key: msgspec.structs.replace(one, statements=()) for key, one in self.doubts.copy().items()}
-        arguments = (self.router, self.database_id, self.seconds, self.state, self._dialect)
+        arguments = (self.router, self.database_id, self.seconds, self.snapshot_state, self._dialect)
         rest = {"doubts": doubts, "recalls": self.recalls, "_only_reads": self._only_reads}
         return SessionAsker, arguments, {**rest, "_foreign": self._foreign}
 
     @property
     def bookmark(self) -> str:
         """The bookmark of the newest state that the session has seen, or "" if it has seen none."""
-        seen = self.state.bookmark
+        seen = self.snapshot_state.bookmark
         return str(seen) if seen else ""
 
-    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
+    def try_read_on_calling_thread(
+        self, mode: Mode, statements: tuple[Statement, ...], seconds: float
+    ) -> TimedAnswer | None:
         """Try to run a read on the calling thread, or return None.
 
         Queries of the D1-compatible API come from remote users, so they never run on the calling thread.
@@ -96,37 +98,37 @@ class SessionAsker:
         if self._dialect is not Dialect.RAYLITE or self.doubts or not self._lock.try_acquire():
             return None
         try:
-            state = self.state
+            state = self.snapshot_state
             query = Query(
                 self.database_id, mode, statements, state.text, seconds, state.needs_primary,
                 only_reads=self._only_reads, recalls=self.recalls, expect_read=True,
             )  # fmt: skip
-            reply = self.router.read(query, state.bookmark, waits=seconds > 0)
+            reply = self.router.try_read_on_calling_thread(query, state.bookmark, waits=seconds > 0)
             if reply is not None:
-                self.advance(reply.answer.bookmark)
+                self.advance_bookmark(reply.answer.bookmark)
             return None if reply is None or self._foreign else answer_or_raise(reply)
         finally:
             self._lock.release()
 
-    async def ask(
+    async def run_query(
         self,
         mode: Mode,
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
     ) -> TimedAnswer:
-        """Run a query after the session's earlier ones. See `Asker.ask`.
+        """Run a query after the session's earlier ones. See `Asker.run_query`.
 
         A query that is cancelled while it waits for the session lock does not run. After that, the server interrupts
         the query if it is a long one, and the session's next query waits for the outcome.
         """
-        left = timeout_seconds(seconds, self.seconds, self.config)
-        read = self.read(mode, statements, 0.0)
+        left = resolve_timeout_seconds(seconds, self.seconds, self.config)
+        read = self.try_read_on_calling_thread(mode, statements, 0.0)
         if read is not None:
             return read
-        return answer_or_raise(await self.submit(Query, mode, statements, left, permit))
+        return answer_or_raise(await self.run_in_session_order(Query, mode, statements, left, permit))
 
-    async def submit(
+    async def run_in_session_order(
         self,
         build: Callable[..., Query],
         mode: Mode,
@@ -143,17 +145,17 @@ class SessionAsker:
             left = await self._lock.acquire(left)
         if self.doubts:
             try:
-                left = await self.resolve_in_doubt(left)
+                left = await self.resolve_in_doubt_writes(left)
             except BaseException:  # a cancellation, too
                 self._lock.release()
                 raise
-        state = self.state
+        state = self.snapshot_state
         query = build(
             self.database_id, mode, statements, state.text, left, state.needs_primary,
             dialect=self._dialect, only_reads=self._only_reads, recalls=self.recalls,
         )  # fmt: skip
         try:
-            request = self.router.begin(query, permit)
+            request = self.router.start_query(query, permit)
         except BaseException:
             self._lock.release()
             raise
@@ -162,7 +164,7 @@ class SessionAsker:
             reply = await asyncio.shield(request.reply)
         except asyncio.CancelledError:
             if request.query.key and not request.reply.done():
-                self.add_in_doubt(request.query)
+                self.record_in_doubt_write(request.query)
             request.cancel()
             self.abandoned = request.reply
             raise
@@ -170,7 +172,7 @@ class SessionAsker:
             raise self._foreign
         return reply
 
-    def read_query(self, statement: Statement, seconds: float) -> Query:
+    def build_read_query(self, statement: Statement, seconds: float) -> Query:
         """Build a read-only `Query` for this session, but without the session's bookmark.
 
         It has the session's dialect, permissions, and values of `last_insert_rowid()` and `changes()`.
@@ -180,15 +182,15 @@ class SessionAsker:
             only_reads=self._only_reads, recalls=self.recalls,
         )  # fmt: skip
 
-    def see(self, bookmark: str) -> None:
+    def require_bookmark(self, bookmark: str) -> None:
         """Make the session's later queries see at least the state at `bookmark`.
 
-        An empty bookmark has no effect. See `SessionState.see`.
+        An empty bookmark has no effect. See `SessionState.require_bookmark`.
         """
         with self._state_lock:
-            self.state = self.state.see(bookmark)
+            self.snapshot_state = self.snapshot_state.require_bookmark(bookmark)
 
-    async def resolve_in_doubt(self, seconds: float) -> float:
+    async def resolve_in_doubt_writes(self, seconds: float) -> float:
         """Ask the primary to decide each write whose response was lost. Return the part of `seconds` that remains.
 
         Afterwards, each write has either been committed or can never run.
@@ -198,21 +200,21 @@ class SessionAsker:
         """
         until = boottime() + seconds
         for key, lost in [*self.doubts.items()]:
-            await self._resolve_write(lost, max(0.001, until - boottime()))
+            await self._resolve_in_doubt_write(lost, max(0.001, until - boottime()))
             self.doubts.pop(key, None)
         return max(0.001, until - boottime())
 
-    async def _resolve_write(self, lost: Query, seconds: float) -> None:
+    async def _resolve_in_doubt_write(self, lost: Query, seconds: float) -> None:
         asked = Query(
             self.database_id, Mode.SETTLE, (Statement(""),), "", seconds, primary=True, key=lost.key,
             since=lost.since, repeated=True,
         )  # fmt: skip
         try:
-            self.advance((await self.router.ask(asked)).answer.bookmark)
+            self.advance_bookmark((await self.router.run_query(asked)).answer.bookmark)
         except OutcomeUnknown as error:
             match error.__cause__:
                 case KeyForgotten():  # the primary rejects every late attempt at this write too
-                    self.see(FIRST_PRIMARY)
+                    self.require_bookmark(FIRST_PRIMARY)
                 case DatabaseNotFound():  # a deleted database applies no writes
                     return
                 case NotAllowed() as left:
@@ -222,12 +224,12 @@ class SessionAsker:
                     advice = "Try this query again in the same session when the primary responds."
                     raise Unreachable(f"database {self.router.name!r}", reason, advice) from error
 
-    def add_in_doubt(self, query: Query) -> None:
+    def record_in_doubt_write(self, query: Query) -> None:
         """Record a write whose outcome is unknown."""
         if query.key:
             self.doubts[query.key] = query
         else:  # a script has no key, so its outcome cannot be resolved
-            self.see(FIRST_PRIMARY)
+            self.require_bookmark(FIRST_PRIMARY)
 
     def _on_reply(self, request: QueryRequest, reply: asyncio.Future[Reply]) -> None:
         """Update the session's bookmark and in-doubt writes from a query's reply, and release the session lock."""
@@ -235,22 +237,22 @@ class SessionAsker:
             failed = reply.exception()
             if failed is None:
                 answer = reply.result().answer
-                self.advance(answer.bookmark)
+                self.advance_bookmark(answer.bookmark)
                 if isinstance(answer, Failure):
-                    failed = from_failure(answer)
+                    failed = error_from_failure(answer)
                 elif answer.wrote and self.recalls:
                     self.recalls = counters_after(request.query, answer, self.recalls)
             if isinstance(failed, OutcomeUnknown):
-                self.add_in_doubt(request.query)
+                self.record_in_doubt_write(request.query)
             elif self.doubts:  # the caller was cancelled, but the outcome is now known
                 self.doubts.pop(request.query.key, None)
         self._lock.release()
 
-    def advance(self, bookmark: str) -> None:
+    def advance_bookmark(self, bookmark: str) -> None:
         """Move the session's bookmark forward to the bookmark of a response."""
         try:
             with self._state_lock:
-                self.state = self.state.advance(bookmark)
+                self.snapshot_state = self.snapshot_state.advance_bookmark(bookmark)
         except BookmarkError as error:
             self._foreign = error
 
@@ -266,6 +268,6 @@ def counters_after(query: Query, answer: Answer, before: tuple[int, int]) -> tup
     for statement, rows in zip(query.statements, answer.results, strict=False):
         row_id = rows.meta.last_row_id
         reads = rows.columns and statement.sql.lstrip()[:4].upper() == "WITH"
-        if rows.meta.own_changes or (first_word(statement.sql) in _ROW_WRITES and not reads):
+        if rows.meta.own_changes or (first_word(statement.sql) in _ROW_WRITE_KEYWORDS and not reads):
             changes = rows.meta.own_changes
     return row_id, changes

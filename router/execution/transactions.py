@@ -23,7 +23,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Mode, Query, Statement
-from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import TimedAnswer, answer_or_raise
 from raylite.router.execution.session_order import SessionAsker, counters_after
 from raylite.router.query.write import WritePermit
@@ -36,24 +36,27 @@ class TransactionExecutor:
 
     The first query begins the transaction. The session sees every state that the transaction sees.
 
-    `_steps` counts the queries that were sent. `_lost` is set once the transaction can no longer commit.
-    `_lock_user_count` counts the tasks that hold or await `_lock`. `_has_applied_writes` tells whether COMMIT has
-    applied any write, and is None while that is unknown.
+    `_sent_query_count` counts the queries that were sent. `_abort_error` is set once the transaction can no longer
+    commit. `_lock_holder_and_waiter_count` counts the tasks that hold or await `_lock`. `_has_applied_writes` tells
+    whether COMMIT has applied any write, and is None while that is unknown.
     """
 
     _has_applied_writes: bool | None = False
 
     def __init__(self, session: SessionAsker) -> None:
-        self.router, self._seconds, self._session = session.router, session.seconds, session
+        self.router, self._default_timeout_seconds, self._session = session.router, session.seconds, session
         self.database_id, self.config = session.database_id, session.config
         self.database_name = session.router.name
-        self._name, self._steps = machine.here.token(_TRANSACTION_ID_BYTES), 0
-        self._lock, self._lock_user_count = asyncio.Lock(), 0
-        self._lost: Error | None = None
+        self._transaction_id, self._sent_query_count = (
+            machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES),
+            0,
+        )
+        self._lock, self._lock_holder_and_waiter_count = asyncio.Lock(), 0
+        self._abort_error: Error | None = None
         self._interrupted_error = TransactionLost(
             self.router.name, "the client interrupted a running statement"
         )
-        self.is_over = self._is_commit_sent = False
+        self.has_ended = self._is_commit_sent = False
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
@@ -61,41 +64,45 @@ class TransactionExecutor:
             "A transaction cannot leave its process. Commit it, and pass the database or session instead.",
         )
 
-    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
+    def try_read_on_calling_thread(
+        self, mode: Mode, statements: tuple[Statement, ...], seconds: float
+    ) -> TimedAnswer | None:
         """Return None, which tells the caller to send the read through `ask`.
 
         A transaction's reads must run on the primary's write connection.
         """
         return None
 
-    async def ask(
+    async def run_query(
         self,
         mode: Mode,
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
     ) -> TimedAnswer:
-        """Run a query in the transaction. See `Asker.ask`.
+        """Run a query in the transaction. See `Asker.run_query`.
 
         After an SQL error, only the statement is rolled back. Any other error, or a cancellation, rolls back the whole
         transaction. If the first statement could not run, its own error is raised and the transaction has not begun.
         Only COMMIT can raise `OutcomeUnknown`, so `permit` is not used.
         """
-        left = timeout_seconds(seconds, self._seconds, self.config)
-        self._lock_user_count += 1
+        left = resolve_timeout_seconds(seconds, self._default_timeout_seconds, self.config)
+        self._lock_holder_and_waiter_count += 1
         try:
-            if self._lock_user_count == 1:  # the lock is free, so the usual case needs no timer
+            if self._lock_holder_and_waiter_count == 1:  # the lock is free, so the usual case needs no timer
                 await self._lock.acquire()
             else:
                 left = await self._wait_for_lock(left)
             try:
-                if self._session.doubts and not (self._steps or self.is_over or self._lost):
-                    left = await self._session.resolve_in_doubt(left)
-                return await self._ask(mode, statements, left)
+                if self._session.doubts and not (
+                    self._sent_query_count or self.has_ended or self._abort_error
+                ):
+                    left = await self._session.resolve_in_doubt_writes(left)
+                return await self._send_query(mode, statements, left)
             finally:
                 self._lock.release()
         finally:
-            self._lock_user_count -= 1
+            self._lock_holder_and_waiter_count -= 1
 
     async def _wait_for_lock(self, seconds: float) -> float:
         """Wait for the transaction's earlier queries to finish, and return how much of `seconds` is left."""
@@ -113,30 +120,30 @@ class TransactionExecutor:
 
     def abort(self, reason: str) -> None:
         """Roll back, so that later queries and the commit raise `TransactionLost`."""
-        if not self.is_over and not self._is_commit_sent:
+        if not self.has_ended and not self._is_commit_sent:
             self._send_rollback()
-            self._lost = TransactionLost(self.router.name, reason)
+            self._abort_error = TransactionLost(self.router.name, reason)
 
     async def commit(self, seconds: float | None) -> None:
         """Commit the transaction, which is then over even if the commit fails. An empty transaction sends nothing."""
-        if self.is_over and self._has_applied_writes is None:
+        if self.has_ended and self._has_applied_writes is None:
             raise OutcomeUnknown(self.database_name, "an earlier commit of this transaction got no response")
         try:
-            if self._steps or self.is_over or self._lost:
-                await self.ask(Mode.COMMIT, (Statement("COMMIT"),), seconds)
+            if self._sent_query_count or self.has_ended or self._abort_error:
+                await self.run_query(Mode.COMMIT, (Statement("COMMIT"),), seconds)
         finally:
             if (
                 not self._is_commit_sent
             ):  # the transaction was already lost, or the commit timed out before it was sent
                 self._send_rollback()
-            self.is_over = True
+            self.has_ended = True
 
-    def check_outcome(self, raised: BaseException | None) -> None:
+    def raise_if_error_hides_commit(self, raised: BaseException | None) -> None:
         """Correct an error that leaves a transaction's `with` block and wrongly claims that nothing was applied.
 
         Raise `PartlyApplied` if the transaction has committed writes, and `OutcomeUnknown` if it may have.
         """
-        if self._has_applied_writes is False or (not_applied := not_applied_error_in(raised)) is None:
+        if self._has_applied_writes is False or (not_applied := find_not_applied_error(raised)) is None:
             return
         if self._has_applied_writes is None:
             reason = (
@@ -148,79 +155,88 @@ class TransactionExecutor:
 
     def roll_back(self) -> None:
         """Roll back without waiting. If the request is lost, the primary rolls back after its idle timeout."""
-        if not self.is_over:
+        if not self.has_ended:
             self._send_rollback()
-        self.is_over = True
+        self.has_ended = True
 
     def _send_rollback(self) -> None:
         """Send ROLLBACK if the transaction has begun."""
-        if self._steps:
-            query = self._query(Mode.ROLLBACK, (Statement("ROLLBACK"),), limits.CLOSE_SECONDS)
-            reply = self.router.begin(query).reply
+        if self._sent_query_count:
+            query = self._build_next_query(
+                Mode.ROLLBACK, (Statement("ROLLBACK"),), limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
+            )
+            reply = self.router.start_query(query).reply
             reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
 
-    def _query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Query:
+    def _build_next_query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Query:
         """Build the transaction's next query."""
-        seen, step = self._session.state.text, self._steps
-        self._steps += 1
+        seen, step = self._session.snapshot_state.text, self._sent_query_count
+        self._sent_query_count += 1
         return Query(
-            self.database_id, mode, statements, seen, seconds, primary=True, transaction=self._name, step=step,
+            self.database_id, mode, statements, seen, seconds, primary=True,
+            transaction=self._transaction_id, step=step,
             recalls=self._session.recalls,
         )  # fmt: skip
 
-    async def _ask(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer:
-        if self.is_over:
+    async def _send_query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer:
+        if self.has_ended:
             raise ParameterError(
                 "a transaction cannot be used after its commit or rollback", "Start a new transaction."
             )
-        if self._lost is not None:
-            raise self._lost.with_traceback(None)
-        self._lost = self._interrupted_error  # the transaction counts as lost unless a response arrives
+        if self._abort_error is not None:
+            raise self._abort_error.with_traceback(None)
+        self._abort_error = (
+            self._interrupted_error
+        )  # the transaction counts as lost unless a response arrives
         self._is_commit_sent = mode is Mode.COMMIT
         self._has_applied_writes = None if self._is_commit_sent else False
         reply, request = None, None
         try:
-            request = self.router.begin(self._query(mode, statements, seconds))
+            request = self.router.start_query(self._build_next_query(mode, statements, seconds))
             reply = await request.reply
-            self._session.advance(reply.answer.bookmark)
+            self._session.advance_bookmark(reply.answer.bookmark)
             asked = answer_or_raise(reply)
             self._has_applied_writes = self._is_commit_sent and asked.answer.wrote
             if asked.answer.wrote and self._session.recalls:
                 self._session.recalls = counters_after(request.query, asked.answer, self._session.recalls)
         except Invalid:
-            self._lost, self._has_applied_writes = None, False
+            self._abort_error, self._has_applied_writes = None, False
             if (
-                reply is None and self._steps == 1
+                reply is None and self._sent_query_count == 1
             ):  # nothing was sent, so the next query begins the transaction
-                self._steps = 0
+                self._sent_query_count = 0
             raise
         except asyncio.CancelledError:
             if request is not None and self._is_commit_sent:
-                self._session.add_in_doubt(request.query)
+                self._session.record_in_doubt_write(request.query)
             self._send_rollback()
             if request is not None:
-                await request.abandon()
+                await request.cancel_and_stop_retries()
             raise
         except Error as error:
             if request is not None and error.may_have_applied and mode is Mode.COMMIT:
-                self._session.add_in_doubt(request.query)
+                self._session.record_in_doubt_write(request.query)
                 self._send_rollback()  # COMMIT may never arrive, and other writes wait while the transaction is open
                 raise
-            is_first, self._has_applied_writes = self._steps == 1, False
+            is_first, self._has_applied_writes = self._sent_query_count == 1, False
             if not isinstance(error, TransactionLost):  # otherwise the primary has already rolled back
                 self._send_rollback()
             if is_first and not error.may_have_applied:  # a retry begins a new transaction
-                self._name, self._steps, self._lost = machine.here.token(_TRANSACTION_ID_BYTES), 0, None
+                self._transaction_id, self._sent_query_count, self._abort_error = (
+                    machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES),
+                    0,
+                    None,
+                )
                 raise
             reason = error.reason if isinstance(error, TransactionLost | OutcomeUnknown) else error.summary
-            self._lost = TransactionLost(self.router.name, reason)
+            self._abort_error = TransactionLost(self.router.name, reason)
             # Without COMMIT nothing can have been applied, so the traceback must not suggest otherwise.
-            raise self._lost from (None if isinstance(error, OutcomeUnknown) else error)
-        self._lost = None
+            raise self._abort_error from (None if isinstance(error, OutcomeUnknown) else error)
+        self._abort_error = None
         return asked
 
 
-def not_applied_error_in(raised: BaseException | None) -> Error | None:
+def find_not_applied_error(raised: BaseException | None) -> Error | None:
     """Return the first raylite error whose `may_have_applied` is false in an exception or exception group, or None.
 
     Such an error concerns one statement, and must not be mistaken for the outcome of a transaction that has
@@ -228,6 +244,6 @@ def not_applied_error_in(raised: BaseException | None) -> Error | None:
     """
     if isinstance(raised, BaseExceptionGroup):
         return next(
-            (found for one in raised.exceptions if (found := not_applied_error_in(one)) is not None), None
+            (found for one in raised.exceptions if (found := find_not_applied_error(one)) is not None), None
         )
     return raised if isinstance(raised, Error) and not raised.may_have_applied else None

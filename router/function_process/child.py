@@ -21,7 +21,7 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.child import (
     PARENT_WATCH_THREAD_NAME,
     MessageChannel,
-    Parent,
+    PipeToParent,
     clear_kill_alarm,
     exit_child,
     set_kill_alarm,
@@ -29,17 +29,20 @@ from raylite.actors.platform.child import (
 from raylite.policies.config import Config
 from raylite.router.function_process.runner import FunctionRunner
 
-_SPARE_ADDRESS_BYTES: Final = 4 << 30
+_EXTRA_ADDRESS_SPACE_BYTES: Final = 4 << 30
 """Address space allowed beyond the memory limit that the primary enforces. Libraries reserve more than they use."""
 
 
-def main(config_json: str, parent: Parent) -> NoReturn:
+def main(config_json: str, parent: PipeToParent) -> NoReturn:
     """Run the functions of `Database.call` that the primary sends, until the primary closes the socket or exits."""
     config, pid = msgspec.json.decode(config_json, type=Config), os.getpid()
-    machine.here.limit_memory(config.function_memory_bytes + _SPARE_ADDRESS_BYTES)
+    machine.current_machine.limit_memory(config.function_memory_bytes + _EXTRA_ADDRESS_SPACE_BYTES)
     channel = MessageChannel(parent, TO_PROCESS_CODEC)
     runner = FunctionRunner(channel, config)
-    streams = [_text_stream(partial(runner.print, is_stderr=is_stderr)) for is_stderr in (False, True)]
+    streams = [
+        _forwarding_text_stream(partial(runner.forward_output, is_stderr=is_stderr))
+        for is_stderr in (False, True)
+    ]
 
     def run(invoke: Invoke) -> Finished:
         sys.stdout, sys.stderr = streams
@@ -49,7 +52,7 @@ def main(config_json: str, parent: Parent) -> NoReturn:
         if os.getpid() != pid:  # the function forked, and both processes returned
             os._exit(0)
         if any(one.name != PARENT_WATCH_THREAD_NAME for one in threading.enumerate()[1:]):
-            return msgspec.structs.replace(finished, is_last=True)
+            return msgspec.structs.replace(finished, must_retire_process=True)
         return finished
 
     with suppress(ConnectionError, EOFError):
@@ -74,6 +77,6 @@ class _ForwardedOutput(io.RawIOBase):
         """Do nothing, so that the stream stays open for the next function."""
 
 
-def _text_stream(send: Callable[[bytes], None]) -> io.TextIOWrapper[Any]:
+def _forwarding_text_stream(send: Callable[[bytes], None]) -> io.TextIOWrapper[Any]:
     output: Any = _ForwardedOutput(send)
     return io.TextIOWrapper(output, "utf-8", "backslashreplace", write_through=True)

@@ -27,19 +27,19 @@ from raylite.policies.config import Config
 from raylite.policies.query import Answer, Failure, Mode, Statement
 from raylite.router.client.sessions import AsyncTransaction
 from raylite.router.client.sync.transaction import Transaction
-from raylite.router.features.calls.asker import FunctionAsker, run_unsuspended
+from raylite.router.features.calls.asker import FunctionQueryExecutor, run_without_event_loop
 from raylite.router.features.calls.captures import (
     MAX_CACHED_FUNCTIONS,
-    Captures,
-    are_same_captures,
-    captures_of,
+    CapturedObjects,
+    are_same_captured_objects,
+    collect_captured_objects,
 )
-from raylite.router.features.calls.pickling import dump_response
+from raylite.router.features.calls.pickling import pickle_response
 
 _MAX_MESSAGE_CHARACTERS: Final = 1000
-_TRACEBACK_CHARACTERS: Final = 8000
+_MAX_TRACEBACK_CHARACTERS: Final = 8000
 _MAX_PICKLED_EXCEPTION_BYTES: Final = 1 << 20
-_CACHED_CODE_BYTES: Final = 256 << 10
+_MAX_CACHED_PICKLE_BYTES: Final = 256 << 10
 _INSTALL_MODULE_ADVICE: Final = (
     "Install the module on every node: raylite's actors do not have your job's `runtime_env`. Code from your own "
     "modules travels with the function, unless the function imports it in its body or it cannot be pickled."
@@ -57,7 +57,7 @@ class FunctionTransaction(Transaction):
 
     def commit(self, *, timeout: float | None = None) -> None:
         """Mark the transaction to commit when the function ends, even if the function raises an exception later."""
-        run_unsuspended(self._inner.commit(timeout=timeout))
+        run_without_event_loop(self._inner.commit(timeout=timeout))
 
     def rollback(self) -> None:
         """Mark the transaction to roll back when the function ends, even if the function returns normally."""
@@ -67,7 +67,7 @@ class FunctionTransaction(Transaction):
 class _LoadedFunction(NamedTuple):
     function: Callable[..., Any]
     is_async: bool
-    captures: Captures | None
+    captured_objects: CapturedObjects | None
 
 
 class _FunctionPickleError(Exception):
@@ -85,23 +85,29 @@ class FunctionRunner:
         self._lock = threading.RLock()
         self._function_cache: dict[bytes, _LoadedFunction] = {}
         self._output_bytes_left = -1
-        self._next_invoke: Invoke | None = None
+        self._queued_invocation: Invoke | None = None
 
     def serve(self, run: Callable[[Invoke], Finished]) -> None:
         """Receive invocations from the primary and send back their results, until the channel fails.
 
         The callback `run`, a wrapper of `FunctionRunner.run`, executes each invocation.
         """
-        while isinstance(invoke := self._next_invoke or self._channel.receive(), Invoke):
-            self._next_invoke, began = None, boottime()
+        while isinstance(invoke := self._queued_invocation or self._channel.receive(), Invoke):
+            self._queued_invocation, began = None, boottime()
             finished = run(invoke)
             is_usual = not (
-                finished.failure or finished.is_last or len(finished.pickled) > limits.OUTCOME_BYTES
+                finished.failure
+                or finished.must_retire_process
+                or len(finished.pickled_result) > limits.OUTCOME_BYTES
             )
-            if self._next_invoke is not None and is_usual and boottime() < began + QUICK_FUNCTION_SECONDS:
-                finished = msgspec.structs.replace(finished, continues=True)
+            if (
+                self._queued_invocation is not None
+                and is_usual
+                and boottime() < began + QUICK_FUNCTION_SECONDS
+            ):
+                finished = msgspec.structs.replace(finished, starts_next_call=True)
             else:
-                self._next_invoke = None  # the primary may end the group
+                self._queued_invocation = None  # the primary may end the group
             self._channel.send(finished)
             del invoke, finished  # they may be large, and the next call far off
 
@@ -110,30 +116,43 @@ class FunctionRunner:
 
         Return the message that tells the primary how it ended.
         """
-        asker = FunctionAsker(
-            invoke.database, invoke.database_id, invoke.recalls, self._config, self._query_primary
+        asker = FunctionQueryExecutor(
+            invoke.database, invoke.database_id, invoke.session_counters, self._config, self._query_primary
         )
         self._output_bytes_left = limits.CALL_OUTPUT_BYTES
         try:
             try:
-                pickled = self._call(invoke, asker)
+                pickled = self._call_function(invoke, asker)
             finally:
                 with self._lock:  # waits for a query of another thread
-                    asker.is_over, self._output_bytes_left = True, -1
+                    asker.has_ended, self._output_bytes_left = True, -1
         except _FunctionPickleError as failed:
             reason, advice = failed.args
             failure = reason, _format_traceback(failed.__cause__), advice
-            return Finished(b"", asker.requested_end_mode is Mode.COMMIT, asker.recalls, failure)
-        except MemoryError:
-            return Finished(b"", False, asker.recalls, ("ran out of memory", "", ""), is_out_of_memory=True)
-        except BaseException as error:  # noqa: BLE001 - it belongs to the caller
-            failure = f"raised {_describe(error)}", _format_traceback(error), _advice_for_error(error)
             return Finished(
-                _dump_exception(error), asker.requested_end_mode is Mode.COMMIT, asker.recalls, failure
+                b"", asker.requested_commit_or_rollback is Mode.COMMIT, asker.last_rowid_and_changes, failure
             )
-        return Finished(pickled, asker.requested_end_mode is not Mode.ROLLBACK, asker.recalls)
+        except MemoryError:
+            return Finished(
+                b"", False, asker.last_rowid_and_changes, ("ran out of memory", "", ""), is_out_of_memory=True
+            )
+        except BaseException as error:  # noqa: BLE001 - it belongs to the caller
+            failure = (
+                f"raised {_describe_exception(error)}",
+                _format_traceback(error),
+                _advice_for_error(error),
+            )
+            return Finished(
+                _pickle_exception(error),
+                asker.requested_commit_or_rollback is Mode.COMMIT,
+                asker.last_rowid_and_changes,
+                failure,
+            )
+        return Finished(
+            pickled, asker.requested_commit_or_rollback is not Mode.ROLLBACK, asker.last_rowid_and_changes
+        )
 
-    def print(self, data: bytes, *, is_stderr: bool) -> None:
+    def forward_output(self, data: bytes, *, is_stderr: bool) -> None:
         """Send the function's printed output to the primary, which reports it as truncated if it exceeds the limit."""
         with self._lock:
             if self._output_bytes_left >= 0:
@@ -141,26 +160,27 @@ class FunctionRunner:
                 self._output_bytes_left -= len(data)
 
     def _query_primary(
-        self, asker: FunctionAsker, mode: Mode, statements: tuple[Statement, ...], seconds: float
+        self, asker: FunctionQueryExecutor, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> Answer | Failure:
-        step = Step(mode, statements, seconds, asker.recalls)
+        step = Step(mode, statements, seconds, asker.last_rowid_and_changes)
         with self._lock:
             asker.check_open()
             self._channel.send(step)
             while isinstance(response := self._channel.receive(), Invoke):
-                self._next_invoke = response
+                self._queued_invocation = response
             if isinstance(response, Failure):  # the transaction may be lost
-                self._next_invoke = None
+                self._queued_invocation = None
         return response
 
-    def _call(self, invoke: Invoke, asker: FunctionAsker) -> bytes:
+    def _call_function(self, invoke: Invoke, asker: FunctionQueryExecutor) -> bytes:
         try:
-            loaded, arguments = self._load(invoke), pickle.loads(invoke.arguments)
+            loaded, arguments = self._load_function(invoke), pickle.loads(invoke.arguments)
         except MemoryError:
             raise
         except Exception as error:
             raise _FunctionPickleError(
-                f"cannot be loaded on the primary's node: {_describe(error)}", _advice_for_error(error)
+                f"cannot be loaded on the primary's node: {_describe_exception(error)}",
+                _advice_for_error(error),
             ) from error
         inner = AsyncTransaction(asker)
         if loaded.is_async:
@@ -168,7 +188,7 @@ class FunctionRunner:
         else:
             result = loaded.function(FunctionTransaction(inner, self._config.max_query_seconds), *arguments)
         try:
-            return dump_response(result)
+            return pickle_response(result)
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001 - a class can raise anything while it is pickled
@@ -177,39 +197,41 @@ class FunctionRunner:
                 result.close()
                 advice = "Pass the `async def` function itself to `call`, with its arguments."
             raise _FunctionPickleError(
-                f"returned a result that cannot be pickled: {_describe(error)}", advice
+                f"returned a result that cannot be pickled: {_describe_exception(error)}", advice
             ) from None
 
-    def _load(self, invoke: Invoke) -> _LoadedFunction:
+    def _load_function(self, invoke: Invoke) -> _LoadedFunction:
         """Return the unpickled function. Use the cached copy, unless an earlier call changed what it captures."""
-        loaded = self._function_cache.get(invoke.digest)
-        if loaded is not None and are_same_captures(loaded.captures, captures_of(loaded.function)):
+        loaded = self._function_cache.get(invoke.code_digest)
+        if loaded is not None and are_same_captured_objects(
+            loaded.captured_objects, collect_captured_objects(loaded.function)
+        ):
             return loaded
         function = pickle.loads(invoke.code)
         is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
             type(function).__call__
         )
-        loaded = _LoadedFunction(function, is_async, captures_of(function))
+        loaded = _LoadedFunction(function, is_async, collect_captured_objects(function))
         if len(self._function_cache) >= MAX_CACHED_FUNCTIONS:
             self._function_cache.clear()
-        if loaded.captures is not None and len(invoke.code) <= _CACHED_CODE_BYTES:
-            self._function_cache[invoke.digest] = loaded
+        if loaded.captured_objects is not None and len(invoke.code) <= _MAX_CACHED_PICKLE_BYTES:
+            self._function_cache[invoke.code_digest] = loaded
         return loaded
 
 
-def _dump_exception(error: BaseException) -> bytes:
+def _pickle_exception(error: BaseException) -> bytes:
     """Pickle an exception for the caller to raise again, or return `b""` if that is not possible.
 
     Exceptions such as `SystemExit` are not sent, because they would end the caller's program.
     """
     try:
-        pickled = dump_response(error) if isinstance(error, Exception) else b""
+        pickled = pickle_response(error) if isinstance(error, Exception) else b""
     except Exception:  # noqa: BLE001 - the caller gets a `FunctionError` with the traceback
         return b""
     return pickled if len(pickled) <= _MAX_PICKLED_EXCEPTION_BYTES else b""
 
 
-def _describe(error: BaseException) -> str:
+def _describe_exception(error: BaseException) -> str:
     try:
         message = str(getattr(error, "summary", error))
     except Exception:  # noqa: BLE001 - a broken `__str__`
@@ -230,8 +252,8 @@ def _format_traceback(error: BaseException | None) -> str:
     while frames is not None and frames.tb_frame.f_globals is globals():
         frames = frames.tb_next
     text = "".join(traceback.format_exception(type(error), error, frames)).rstrip()
-    if len(text) > _TRACEBACK_CHARACTERS:
-        text = f"{text[: _TRACEBACK_CHARACTERS // 2]}\n...\n{text[-_TRACEBACK_CHARACTERS // 2 :]}"
+    if len(text) > _MAX_TRACEBACK_CHARACTERS:
+        text = f"{text[: _MAX_TRACEBACK_CHARACTERS // 2]}\n...\n{text[-_MAX_TRACEBACK_CHARACTERS // 2 :]}"
     return _escape_surrogates(text)
 
 

@@ -5,47 +5,49 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from raylite.actors.cluster import ray_calls
-from raylite.actors.ports.listing import fetch_page
+from raylite.actors.ports.listing import fetch_database_page
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.router.client.admin import open_handle
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.runtime import Runtime
-from raylite.router.http.ports import Target
+from raylite.router.http.ports import TargetDatabase
 from raylite.router.query.router import Router
 
 
 class GatewayDatabases:
     """Finds and manages databases for the HTTP API, on one event loop and for one client region.
 
-    Implements `Databases` and `Management`. The route of an awake database is cached, so the registry is not on the
-    path of its queries.
+    Implements `Databases` and `DatabaseManager`. The route of an awake database is cached, so the registry is not on
+    the path of its queries.
     """
 
     def __init__(self, runtime: Runtime, region: str) -> None:
-        self._runtime, self._region = runtime, region
-        self._caller = runtime.caller(region)
+        self._client_runtime, self._region = runtime, region
+        self._caller = runtime.transport_for_region(region)
         self._routers: OrderedDict[str, Router] = OrderedDict()
 
     # Databases
 
-    async def find(self, name: str) -> Target:
+    async def find(self, name: str) -> TargetDatabase:
         """Return the database with this name or id. Only a database without a cached route needs a lookup."""
-        known = self._runtime.routing.known(name) or await self._lookup_and_cache(name)
-        return Target(self._router(known.name, known.database_id), known.database_id)
+        known = self._client_runtime.routing_watcher.cached_route(name) or await self._lookup_and_cache(name)
+        return TargetDatabase(self._get_router(known.name, known.database_id), known.database_id)
 
     async def database_id(self, name: str) -> str:
         """Return the id of the database with this name or id. Raises `DatabaseNotFound` or `Unreachable`."""
-        return (self._runtime.routing.known(name) or await self._lookup_and_cache(name)).database_id
+        return (
+            self._client_runtime.routing_watcher.cached_route(name) or await self._lookup_and_cache(name)
+        ).database_id
 
     async def _lookup_and_cache(self, name: str) -> DatabaseEntry:
         """Look up a database and keep its route, so that the query that follows needs no second lookup."""
         entry = await self.lookup(name)
-        self._runtime.routing.remember(entry)
+        self._client_runtime.routing_watcher.cache_route_from_registry(entry)
         return entry
 
-    def _router(self, name: str, database_id: str) -> Router:
+    def _get_router(self, name: str, database_id: str) -> Router:
         """Return a database's router.
 
         The most recently used routers are cached, because a router remembers which statements only read, and
@@ -53,49 +55,53 @@ class GatewayDatabases:
         """
         router = self._routers.pop(database_id, None)
         if router is None or router.name != name:
-            router = Router(name, self._region, self._caller, self._caller, self._runtime.settings.config)
+            router = Router(
+                name, self._region, self._caller, self._caller, self._client_runtime.settings.config
+            )
         self._routers[database_id] = router
-        if len(self._routers) > limits.HTTP_ROUTERS:
+        if len(self._routers) > limits.MAX_GATEWAY_CACHED_ROUTERS:
             self._routers.popitem(last=False)
         return router
 
     # Management
 
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
-        """Create a database. See `Management.create`."""
+        """Create a database. See `DatabaseManager.create`."""
         with outcome_unknown_if_unreachable(name):
-            return await ray_calls.peers.registry(limits.START_SECONDS).create(
+            return await ray_calls.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).create(
                 name, location_hint, self._region, replication
             )
 
-    async def page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
-        """Return one page of the list of databases. See `Management.page`."""
-        return await fetch_page(ray_calls.call, pattern, offset=offset, limit=limit)
+    async def list_page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
+        """Return one page of the list of databases. See `DatabaseManager.list_page`."""
+        return await fetch_database_page(ray_calls.call, pattern, offset=offset, limit=limit)
 
     async def lookup(self, name: str) -> DatabaseEntry:
-        """Return a database's catalogue entry. See `Management.lookup`."""
+        """Return a database's catalogue entry. See `DatabaseManager.lookup`."""
         return await ray_calls.peers.registry().lookup(name)
 
     async def open(self, name: str) -> AsyncDatabase:
-        """Return a handle for a database. See `Management.open`."""
-        return open_handle(self._runtime, await self.lookup(name), self._region)
+        """Return a handle for a database. See `DatabaseManager.open`."""
+        return open_handle(self._client_runtime, await self.lookup(name), self._region)
 
-    async def replicate(self, name: str, replication: str) -> DatabaseEntry:
-        """Change a database's read replication. See `Management.replicate`."""
+    async def set_replication(self, name: str, replication: str) -> DatabaseEntry:
+        """Change a database's read replication. See `DatabaseManager.set_replication`."""
         known = await self.lookup(name)
         with outcome_unknown_if_unreachable(known.name):
-            return await ray_calls.peers.registry(limits.START_SECONDS).replicate(
+            return await ray_calls.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).replicate(
                 known.name, replication, known.database_id
             )
 
     async def delete(self, name: str) -> None:
-        """Delete a database. See `Management.delete`."""
+        """Delete a database. See `DatabaseManager.delete`."""
         known = await self.lookup(name)
         with outcome_unknown_if_unreachable(known.name):
-            await ray_calls.peers.registry(limits.START_SECONDS).delete(known.name, known.database_id)
+            await ray_calls.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).delete(
+                known.name, known.database_id
+            )
 
     async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
-        """Recover a deleted database. See `Management.undelete`."""
-        seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
+        """Recover a deleted database. See `DatabaseManager.undelete`."""
+        seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
         with outcome_unknown_if_unreachable(new_name or name):
             return await ray_calls.peers.registry(seconds).undelete(name, new_name)

@@ -26,10 +26,10 @@ from raylite.policies.system import Node, Settings
 from raylite.router.client import api
 from raylite.router.client.regions import check_region
 from raylite.router.gateway.hosted import hosted
-from raylite.router.http.ports import AnyoneMay
+from raylite.router.http.ports import AllowAllAuthorizer
 
 _LISTEN_BACKLOG: Final = 2048
-_LISTEN_ADVICE: Final = (
+_LISTEN_FAILURE_ADVICE: Final = (
     "Check that the address belongs to the gateway's node, that the port is free, "
     "and that any TLS certificate and key are valid."
 )
@@ -42,46 +42,48 @@ class Gateway:
     """
 
     def __init__(self, name: str, listen: Listen, settings: Settings) -> None:
-        self.name, self.listen, self.settings = name, listen, settings
-        log.start(node_data_directory(settings.data_dir, settings.virtual) / "logs", name)
+        self.name, self.options, self.settings = name, listen, settings
+        log.start_logging(node_data_directory(settings.data_dir, settings.virtual) / "logs", name)
         self._listen_attempted = asyncio.Event()
         self._listen_error = ""
         self._server: uvicorn.Server | None = None
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._serve_task = asyncio.get_running_loop().create_task(self._listen_and_serve())
 
     async def up(self, listen: Listen) -> str:
         """Wait until the gateway listens, and return its URL.
 
         Raises `Unreachable` if it cannot listen, or `NotAllowed` if its settings differ from `listen`.
         """
-        if listen != self.listen:
+        if listen != self.options:
             raise NotAllowed(
                 f"a second gateway with different settings on port {listen.port} of the same node",
                 f"Use another port, or stop the running gateway with `raylite serve --stop --port {listen.port}`.",
             )
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.START_SECONDS / 2):
+            async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS / 2):
                 await self._listen_attempted.wait()
         if self._listen_error:
-            raise Unreachable(self.name, self._listen_error, _LISTEN_ADVICE)
+            raise Unreachable(self.name, self._listen_error, _LISTEN_FAILURE_ADVICE)
         if not self._listen_attempted.is_set():
-            raise Unreachable(self.name, f"the gateway did not start within {limits.START_SECONDS / 2:g} s")
+            raise Unreachable(
+                self.name, f"the gateway did not start within {limits.ACTOR_START_TIMEOUT_SECONDS / 2:g} s"
+            )
         return self.url
 
     @property
     def url(self) -> str:
         """The URL at which the gateway listens."""
-        kind = "https" if self.listen.certificate else "http"
-        host = f"[{self.listen.host}]" if ":" in self.listen.host else self.listen.host
-        return f"{kind}://{host}:{self.listen.port}"
+        kind = "https" if self.options.certificate_path else "http"
+        host = f"[{self.options.host}]" if ":" in self.options.host else self.options.host
+        return f"{kind}://{host}:{self.options.port}"
 
     async def drain(self) -> None:
         """Stop accepting connections, and wait for up to `GATEWAY_DRAIN_SECONDS` for the requests in flight."""
         if self._server is not None:
             self._server.should_exit = True
         else:
-            self._task.cancel()
-        await asyncio.wait([self._task], timeout=limits.GATEWAY_DRAIN_SECONDS)
+            self._serve_task.cancel()
+        await asyncio.wait([self._serve_task], timeout=limits.GATEWAY_DRAIN_SECONDS)
 
     async def hand_over(self, node: str) -> None:
         """Stop serving, because this node is being drained.
@@ -91,11 +93,11 @@ class Gateway:
         draining = asyncio.create_task(self.drain())
         try:
             staying = (one.id for one in await run_head_request(nodes.live_nodes) if not one.draining)
-            others = {gateways.gateway_name(one, self.listen.port) for one in staying}
-            if not _is_loopback(self.listen.host) and others.isdisjoint(await gateways.all_names()):
-                await gateways.start(Gateway, node, self.listen, self.settings)
+            others = {gateways.gateway_name(one, self.options.port) for one in staying}
+            if not _is_loopback(self.options.host) and others.isdisjoint(await gateways.list_gateway_names()):
+                await gateways.start(Gateway, node, self.options, self.settings)
                 log.write_event(
-                    log.Event("state", f"replaced by {gateways.gateway_name(node, self.listen.port)}")
+                    log.Event("state", f"replaced by {gateways.gateway_name(node, self.options.port)}")
                 )
         except Error as error:
             log.write_event(
@@ -107,17 +109,17 @@ class Gateway:
         """Return the gateway's state, and the reason if it cannot listen."""
         is_serving = self._server is not None and self._server.started
         state = "draining" if self._is_draining else "serving" if is_serving else "starting"
-        problems = (f"{self._listen_error}. {_LISTEN_ADVICE}",) if self._listen_error else ()
-        return ActorStatus(self.name, "gateway", self.listen.region, os.getpid(), state, problems=problems)
+        problems = (f"{self._listen_error}. {_LISTEN_FAILURE_ADVICE}",) if self._listen_error else ()
+        return ActorStatus(self.name, "gateway", self.options.region, os.getpid(), state, problems=problems)
 
     @property
     def _is_draining(self) -> bool:
         return self._server is not None and self._server.should_exit
 
-    async def _run(self) -> None:
+    async def _listen_and_serve(self) -> None:
         while True:
             try:
-                with _listening_socket(self.listen) as bound:
+                with _listening_socket(self.options) as bound:
                     self._listen_error = ""
                     await self._serve(bound)
                 return
@@ -125,19 +127,19 @@ class Gateway:
                 reason = error.summary if isinstance(error, Error) else error
                 self._listen_error = f"the gateway cannot listen at {self.url}: {reason}"
                 self._listen_attempted.set()
-            await asyncio.sleep(limits.PERIODIC_CHECK_SECONDS)
+            await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
 
     async def _serve(self, bound: socket.socket) -> None:
         """Serve requests on the socket until the gateway is drained."""
-        listen = self.listen
-        anyone = AnyoneMay() if listen.insecure else None
+        listen = self.options
+        anyone = AllowAllAuthorizer() if listen.insecure else None
         data = node_data_directory(self.settings.data_dir, self.settings.virtual)
         spool = data / "gateways" / str(listen.port)
         async with hosted(
             self.settings,
             listen.region,
             spool,
-            rate=listen.rate,
+            rate=listen.max_requests_per_second,
             authorizer=anyone,
             is_stopping=lambda: self._is_draining,
         ) as application:
@@ -154,8 +156,8 @@ def _uvicorn_config(application: ASGIApp, listen: Listen) -> uvicorn.Config:
         lifespan="off",
         log_config=None,
         access_log=False,
-        ssl_certfile=listen.certificate or None,
-        ssl_keyfile=listen.private_key or None,
+        ssl_certfile=listen.certificate_path or None,
+        ssl_keyfile=listen.private_key_path or None,
         timeout_graceful_shutdown=limits.HTTP_SHUTDOWN_SECONDS,
     )
 
@@ -166,7 +168,7 @@ def _listening_socket(listen: Listen) -> socket.socket:
     return socket.create_server((listen.host, listen.port), family=family, backlog=_LISTEN_BACKLOG)
 
 
-async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
+async def ensure_gateways_running(listen: Listen, *, every_node: bool = False) -> list[str]:
     """Ensure that a gateway runs on this node, or on every live storage node, and return the gateways' URLs.
 
     If `listen.region` is empty, each gateway uses the region of its node.
@@ -185,7 +187,9 @@ async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
     if listen.region:
         await check_region(settings, listen.region)
     chosen = (
-        await run_head_request(scheduling.storage_nodes) if every_node else await _nodes(every_node=False)
+        await run_head_request(scheduling.storage_nodes)
+        if every_node
+        else await _select_live_nodes(every_node=False)
     )
     return [
         await gateways.start(Gateway, node.id, _listen_options_for_node(node, listen, settings), settings)
@@ -193,15 +197,15 @@ async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
     ]
 
 
-async def stop(port: int, *, every_node: bool = False) -> list[str]:
+async def stop_gateways(port: int, *, every_node: bool = False) -> list[str]:
     """Drain and stop the gateways with this port, on this node or on every node. Return their names."""
-    own = {gateways.gateway_name(node.id, port) for node in await _nodes(every_node=every_node)}
-    running = [one for one in await gateways.all_names() if one in own]
+    own = {gateways.gateway_name(node.id, port) for node in await _select_live_nodes(every_node=every_node)}
+    running = [one for one in await gateways.list_gateway_names() if one in own]
     await asyncio.gather(*map(gateways.stop, running))
     return running
 
 
-async def _nodes(*, every_node: bool) -> Sequence[Node]:
+async def _select_live_nodes(*, every_node: bool) -> Sequence[Node]:
     alive = await run_head_request(nodes.live_nodes)
     own = await run_head_request(nodes.own_node_id)
     return alive if every_node else [one for one in alive if one.id == own]

@@ -16,9 +16,9 @@ from starlette.routing import Mount
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.actors.cluster import ray_calls
-from raylite.actors.ports.rpc import remote
+from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.actors.service.metrics import Metric
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.system import Settings
 from raylite.policies.tokens import Scope as TokenScope
@@ -28,8 +28,8 @@ from raylite.router.client.regions import check_region
 from raylite.router.client.runtime import Runtime, client_region
 from raylite.router.gateway.databases import GatewayDatabases
 from raylite.router.http.application import application
-from raylite.router.http.gate import Gate
-from raylite.router.http.ports import AnyoneMay, Authorizer, authorize
+from raylite.router.http.gate import AdmissionMiddleware
+from raylite.router.http.ports import AllowAllAuthorizer, Authorizer, authorize
 from raylite.router.http.reading import bearer_token
 from raylite.router.http.tokens import TokenAuthorizer
 
@@ -66,12 +66,12 @@ async def hosted(
             stack.push_async_callback(_cancel_and_wait, asyncio.create_task(tokens.refresh_forever()))
         app = application(databases, authorizer, databases, spool, is_stopping)
         await stack.enter_async_context(app.router.lifespan_context(app))
-        app.add_api_route("/health", _health, include_in_schema=False)
+        app.add_api_route("/health", _handle_health_check, include_in_schema=False)
 
         async def ready() -> Response:
             return JSONResponse(
-                {"ready": runtime.routing.is_receiving_changes},
-                200 if runtime.routing.is_receiving_changes else 503,
+                {"ready": runtime.routing_watcher.is_receiving_changes},
+                200 if runtime.routing_watcher.is_receiving_changes else 503,
             )
 
         async def metrics(request: Request) -> Response:
@@ -85,7 +85,7 @@ async def hosted(
 
         app.add_api_route("/ready", ready, include_in_schema=False)
         app.add_api_route("/metrics", metrics, include_in_schema=False)
-        yield Gate(app, rate, local=isinstance(authorizer, AnyoneMay))
+        yield AdmissionMiddleware(app, rate, local=isinstance(authorizer, AllowAllAuthorizer))
 
 
 def own_application(
@@ -132,9 +132,10 @@ async def _fetch_tokens() -> list[Token]:
 
 async def _collect_metrics() -> list[Metric]:
     """Collect the metrics of all actors that respond."""
-    overview = await ray_calls.peers.registry(limits.START_SECONDS).overview()
+    overview = await ray_calls.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
     requests = [
-        remote(Service, ray_calls.call, one, limits.STATUS_SECONDS).metrics() for one in overview.actors
+        make_actor_proxy(ActorService, ray_calls.call, one, limits.STATUS_TIMEOUT_SECONDS).metrics()
+        for one in overview.actors
     ]
     answers = await asyncio.gather(*requests, return_exceptions=True)
     return [metric for one in answers if not isinstance(one, BaseException) for metric in one]
@@ -149,7 +150,7 @@ def format_prometheus_metrics(metrics: Iterable[Metric]) -> str:
     return "".join(lines)
 
 
-async def _health(_: Request) -> Response:
+async def _handle_health_check(_: Request) -> Response:
     return JSONResponse({"alive": True})
 
 

@@ -12,8 +12,8 @@ from raylite.actors.ports.listing import list_databases
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies.errors import DatabaseNotFound, ParameterError
 from raylite.policies.tokens import (
-    ID_BYTES,
     SECRET_BYTES,
+    TOKEN_ID_BYTES,
     Scope,
     Token,
     checked_token_name,  # fmt: skip
@@ -21,10 +21,10 @@ from raylite.policies.tokens import (
     secret_digest,
 )
 
-_MAX_SINGLE_LOOKUPS = 100
+_MAX_INDIVIDUAL_DATABASE_LOOKUPS = 100
 """The most databases to look up one by one. For more, reading the catalogue in pages takes fewer calls."""
 
-_DAY_US = 86_400 * 1_000_000
+_MICROSECONDS_PER_DAY = 86_400 * 1_000_000
 
 
 async def create(name: str, scope: Scope, database: str = "", days: float = 0.0) -> tuple[Token, str]:
@@ -51,9 +51,9 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         entry = await ray_calls.peers.registry().lookup(database)
         database_id = entry.database_id
     secret, now_us = secrets.token_hex(SECRET_BYTES), time.time_ns() // 1000
-    expires_us = now_us + round(days * _DAY_US) if days else 0
+    expires_us = now_us + round(days * _MICROSECONDS_PER_DAY) if days else 0
     token = Token(
-        secrets.token_hex(ID_BYTES),
+        secrets.token_hex(TOKEN_ID_BYTES),
         checked_token_name(name),
         secret_digest(secret),
         scope,
@@ -83,7 +83,7 @@ async def revoke(name: str) -> None:
 async def database_names(tokens: Iterable[Token]) -> dict[str, str]:
     """Return the names of the tokens' databases, by id. A deleted database is left out."""
     ids = sorted({one.database_id for one in tokens if one.database_id})
-    if len(ids) > _MAX_SINGLE_LOOKUPS:
+    if len(ids) > _MAX_INDIVIDUAL_DATABASE_LOOKUPS:
         return {one.database_id: one.name for one in await list_databases(ray_calls.call)}
     names: dict[str, str] = {}
     for database_id in ids:

@@ -27,13 +27,13 @@ from raylite.router.http.exports import ExportRoutes
 from raylite.router.http.graphql import GraphqlRoutes
 from raylite.router.http.guard import EndpointGuard
 from raylite.router.http.imports import ImportRoutes
-from raylite.router.http.ports import Authorizer, Databases, Management
+from raylite.router.http.ports import Authorizer, DatabaseFinder, DatabaseManager
 from raylite.router.http.queries import QueryRoutes
 from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.time_travel import TimeTravelRoutes
-from raylite.router.http.transfers import Spool
+from raylite.router.http.transfers import SpoolDirectory
 
-_DESCRIPTION: Final = (
+_OPENAPI_DESCRIPTION: Final = (
     "raylite's implementation of Cloudflare's REST API for D1. The `x-d1-bookmark` header runs a query in a session. "
     "After status 400, 401, 403 or 404, nothing was applied. After 429 or 503, the request was not run and is safe to "
     "retry. After 424, the request may have taken effect, so check whether it did before you retry it."
@@ -69,9 +69,9 @@ class D1Application(FastAPI):
 
 
 def application(
-    databases: Databases,
+    databases: DatabaseFinder,
     authorizer: Authorizer,
-    management: Management,
+    management: DatabaseManager,
     spool: Path,
     is_stopping: Callable[[], bool] = lambda: False,
 ) -> FastAPI:
@@ -99,7 +99,7 @@ def application(
         await rest.close()
 
     app = D1Application(
-        title="raylite", description=_DESCRIPTION, docs_url=None, redoc_url=None, lifespan=lifespan
+        title="raylite", description=_OPENAPI_DESCRIPTION, docs_url=None, redoc_url=None, lifespan=lifespan
     )
     app.include_router(rest.router)
     app.fast_routes = D1BindingRoutes(databases, authorizer, stats).routes()
@@ -118,31 +118,31 @@ class RestApi:
 
     def __init__(
         self,
-        databases: Databases,
+        databases: DatabaseFinder,
         authorizer: Authorizer,
-        management: Management,
+        management: DatabaseManager,
         stats: QueryStats,
         spool_dir: Path,
         is_stopping: Callable[[], bool],
     ) -> None:
         self._is_closed = False
-        guard, self._spool = EndpointGuard(authorizer), Spool(spool_dir)
-        self._exports = ExportRoutes(management, guard, self._spool)
-        self._imports = ImportRoutes(management, guard, self._spool)
+        guard, self._spool = EndpointGuard(authorizer), SpoolDirectory(spool_dir)
+        self._export_routes = ExportRoutes(management, guard, self._spool)
+        self._import_routes = ImportRoutes(management, guard, self._spool)
         endpoints = EndpointRegistry(guard)
         DatabaseRoutes(management).register(endpoints)
         QueryRoutes(databases, authorizer, stats).register(endpoints)
         streams = OpenEventStreams(lambda: self._is_closed or is_stopping())
         EventRoutes(databases, authorizer, stats, streams).register(endpoints)
         TimeTravelRoutes(management).register(endpoints)
-        self._exports.register(endpoints)
-        self._imports.register(endpoints)
+        self._export_routes.register(endpoints)
+        self._import_routes.register(endpoints)
         GraphqlRoutes(management, guard, stats).register(endpoints)
         self.router: APIRouter = endpoints.router
 
     async def close(self) -> None:
         """End event streams, exports and imports, and remove their files."""
         self._is_closed = True
-        self._exports.close()
-        self._imports.close()
+        self._export_routes.close()
+        self._import_routes.close()
         await self._spool.close()

@@ -23,7 +23,7 @@ from starlette.types import Scope as Connection
 
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
 from raylite.router.http.error_text import RefusedQuery, query_error_text
-from raylite.router.http.ports import Authorizer, Databases, Target, authorize_query
+from raylite.router.http.ports import Authorizer, DatabaseFinder, TargetDatabase, authorize_query
 from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     RejectedRequest,
@@ -42,11 +42,11 @@ from raylite.router.http.requests import decode_request
 
 SESSION_HEADER: Final = "x-cf-d1-session-commit-token"
 DATABASE_HEADER: Final = "x-d1-database-id"
-_ACTIONS: Final = ("query", "execute", "dump")
+_BINDING_ACTIONS: Final = ("query", "execute", "dump")
 _MINIFLARE_URL_HEADER: Final = "mf-url"
 _MINIFLARE_HEADER_PREFIX: Final = "mf-header-"
 _DUMP_UNSUPPORTED_MESSAGE: Final = "dump() is not supported. Nothing was run. Use `raylite export` instead."
-_ACCESS_DENIED: Final = (
+_ACCESS_DENIED_MESSAGE: Final = (
     "the API token is missing, is invalid, or does not permit access to this database. Nothing was run. "
     "Send a valid token in the header `Authorization: Bearer TOKEN`."
 )
@@ -58,46 +58,46 @@ class BindingRequest(msgspec.Struct, frozen=True):
     Attributes:
         action: The last segment of the path.
         results_format: The `resultsFormat` parameter of the URL.
-        token: The value of the session header, or None if the request has no session.
+        session_bookmark: The value of the session header, or None if the request has no session.
     """
 
     action: str
     results_format: str
-    token: str | None
+    session_bookmark: str | None
 
 
 class D1BindingRoutes:
     """The routes of the D1 binding's protocol, as an ASGI application."""
 
-    def __init__(self, databases: Databases, authorizer: Authorizer, stats: QueryStats) -> None:
-        self._databases, self._authorizer, self._stats = databases, authorizer, stats
+    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats) -> None:
+        self._databases, self._authorizer, self._query_stats = databases, authorizer, stats
 
     def routes(self) -> list[Route]:
         """Return the routes, each of which has this object as its handler."""
-        paths = ("/d1/{database}/{action}", "/d1/{database}", *[f"/{action}" for action in _ACTIONS])
+        paths = ("/d1/{database}/{action}", "/d1/{database}", *[f"/{action}" for action in _BINDING_ACTIONS])
         return [Route(path, self, methods=["POST"]) for path in paths]
 
     async def __call__(self, scope: Connection, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
-        response = await self._serve(Request(scope, receive, send))
+        response = await self._handle_request(Request(scope, receive, send))
         await response(scope, receive, send)
 
-    async def _serve(self, request: Request) -> Response:
+    async def _handle_request(self, request: Request) -> Response:
         try:
             call = parse_binding_request(request)
-            target, may_write = await self._authorized_target(request)
+            target, may_write = await self._authorize_and_find_database(request)
             body = await read_body(request)
             return await self._run_statements(request, call, target, body, may_write=may_write)
         except RejectedRequest as rejected:
             return _json_response(failure_body(rejected.text), rejected.status)
 
-    async def _authorized_target(self, request: Request) -> tuple[Target, bool]:
+    async def _authorize_and_find_database(self, request: Request) -> tuple[TargetDatabase, bool]:
         """Return the request's database, and whether the client may write to it."""
         name = request.path_params.get("database") or request.headers.get(DATABASE_HEADER, "")
         try:
             leave, may_write = await authorize_query(self._authorizer, bearer_token(request), name)
             if leave is None:
-                raise RejectedRequest(401, _ACCESS_DENIED)
+                raise RejectedRequest(401, _ACCESS_DENIED_MESSAGE)
             return await self._databases.find(leave.database), may_write
         except (DatabaseNotFound, InvalidName) as error:
             raise RejectedRequest(404, str(error)) from error
@@ -105,13 +105,13 @@ class D1BindingRoutes:
             raise RejectedRequest(error.http_status, str(error)) from error
 
     async def _run_statements(
-        self, request: Request, call: BindingRequest, target: Target, body: bytes, *, may_write: bool
+        self, request: Request, call: BindingRequest, target: TargetDatabase, body: bytes, *, may_write: bool
     ) -> Response:
         if call.action == "dump":
             return _json_response(failure_body(_DUMP_UNSUPPORTED_MESSAGE), 501)
         try:
             groups, is_array = await run_off_loop_if_large(partial(decode_request, body), len(body))
-            request_session = RequestSession(target, call.token, may_write=may_write)
+            request_session = RequestSession(target, call.session_bookmark, may_write=may_write)
         except RefusedQuery as refused:
             return _json_response(failure_body(str(refused)))
         except Error as error:
@@ -121,7 +121,7 @@ class D1BindingRoutes:
         except Error as error:
             return _json_response(failure_body(query_error_text(error)), token=request_session.bookmark)
         statements = [statement for group in groups for statement in group.statements]
-        self._stats.add(target.database_id, statements, asked.answer.results)
+        self._query_stats.add(target.database_id, statements, asked.answer.results)
         token = request_session.bookmark
 
         def answer() -> Response:
@@ -146,7 +146,7 @@ def parse_binding_request(request: Request) -> BindingRequest:
                 400, f"the MF-URL header is not a valid URL: {error}. Nothing was run."
             ) from error
     action = path.rpartition("/")[2]
-    if action not in _ACTIONS:
+    if action not in _BINDING_ACTIONS:
         raise RejectedRequest(
             404, f"unknown action {action!r}. Nothing was run. End the path with /query or /execute."
         )

@@ -11,12 +11,12 @@ from starlette.responses import Response
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import InvalidName, NotAllowed, ParameterError
-from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
+from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.policies.names import checked_region_name
 from raylite.policies.patterns import substring_pattern
 from raylite.policies.tokens import Scope
 from raylite.router.client.moments import format_time_us
-from raylite.router.http.endpoints import DATABASE, DATABASES, EndpointRegistry
+from raylite.router.http.endpoints import DATABASE_LIST_PATH, DATABASE_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import (
@@ -30,12 +30,12 @@ from raylite.router.http.models import (
     Undelete,
     Update,
 )
-from raylite.router.http.ports import Management
-from raylite.router.http.reading import new_name, normalize_name_or_id, uuid_of
+from raylite.router.http.ports import DatabaseManager
+from raylite.router.http.reading import checked_new_database_name, format_database_uuid, normalize_name_or_id
 
 _COUNT_TABLES_SQL: Final = (
     "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite~_%' ESCAPE '~' "
-    f"AND {NOT_VECTOR_OBJECT_SQL}"
+    f"AND {EXCLUDE_VECTOR_OBJECTS_SQL}"
 )
 _FIELDS_NEEDING_QUERY: Final = frozenset({"num_tables", "file_size"})
 
@@ -57,23 +57,29 @@ class DatabaseList(Answered[list[DatabaseSummary]]):
 class DatabaseRoutes:
     """The REST endpoints that manage databases."""
 
-    def __init__(self, management: Management) -> None:
-        self._management = management
+    def __init__(self, management: DatabaseManager) -> None:
+        self._database_manager = management
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the endpoints that manage databases."""
         shown, read_rule = Answered[Database], AccessRule(Scope.READ)
         update_rule = AccessRule(Scope.ADMIN, "update")
-        endpoints.add("GET", DATABASES, self.list_databases, read_rule, DatabaseList)
-        endpoints.add("POST", DATABASES, self.create_database, AccessRule(Scope.ADMIN, "create"), shown)
-        endpoints.add("GET", DATABASE, self.get_database, read_rule, shown)
-        endpoints.add("PUT", DATABASE, self.update_database, update_rule, shown)
-        endpoints.add("PATCH", DATABASE, self.edit_database, update_rule, shown)
+        endpoints.add("GET", DATABASE_LIST_PATH, self.list_databases, read_rule, DatabaseList)
         endpoints.add(
-            "DELETE", DATABASE, self.delete_database, AccessRule(Scope.ADMIN, "delete"), Answered[None]
+            "POST", DATABASE_LIST_PATH, self.create_database, AccessRule(Scope.ADMIN, "create"), shown
+        )
+        endpoints.add("GET", DATABASE_PATH, self.get_database, read_rule, shown)
+        endpoints.add("PUT", DATABASE_PATH, self.update_database, update_rule, shown)
+        endpoints.add("PATCH", DATABASE_PATH, self.edit_database, update_rule, shown)
+        endpoints.add(
+            "DELETE", DATABASE_PATH, self.delete_database, AccessRule(Scope.ADMIN, "delete"), Answered[None]
         )
         endpoints.add(
-            "POST", f"{DATABASE}/undelete", self.undelete_database, AccessRule(Scope.ADMIN, "undelete"), shown
+            "POST",
+            f"{DATABASE_PATH}/undelete",
+            self.undelete_database,
+            AccessRule(Scope.ADMIN, "undelete"),
+            shown,
         )
 
     async def list_databases(
@@ -88,9 +94,11 @@ class DatabaseRoutes:
         The list is sorted by name. The `name` parameter selects databases whose names contain that string.
         Requires the `read` scope for all databases.
         """
-        found = await self._management.page(substring_pattern(name), (page - 1) * per_page, per_page)
+        found = await self._database_manager.list_page(
+            substring_pattern(name), (page - 1) * per_page, per_page
+        )
         shown = [_database_summary(one) for one in found.entries]
-        info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total}
+        info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total_matches}
         return success_response(shown, result_info=info)
 
     async def create_database(self, request: Request, account: Account, body: NewDatabase) -> Response:
@@ -104,7 +112,7 @@ class DatabaseRoutes:
             raise NotAllowed(f"creating a database with jurisdiction {body.jurisdiction!r}", instead)
         hint = _checked_location_hint(body.primary_location_hint)
         mode = body.read_replication.mode if body.read_replication else "auto"
-        created = await self._management.create(new_name(body.name), hint, mode)
+        created = await self._database_manager.create(checked_new_database_name(body.name), hint, mode)
         return success_response({**_database_summary(created), "created_in_region": created.region.upper()})
 
     async def get_database(self, account: Account, database: Name, fields: FieldsParameter = "") -> Response:
@@ -113,9 +121,11 @@ class DatabaseRoutes:
         The fields `num_tables` and `file_size` come from a query, which wakes a hibernating database. Use `fields` to
         omit them. Requires the `read` scope.
         """
-        entry = await self._management.lookup(normalize_name_or_id(database))
+        entry = await self._database_manager.lookup(normalize_name_or_id(database))
         return success_response(
-            await self._details(entry, {one.strip() for one in fields.split(",") if one.strip()})
+            await self._fetch_database_details(
+                entry, {one.strip() for one in fields.split(",") if one.strip()}
+            )
         )
 
     async def update_database(self, account: Account, database: Name, body: Update) -> Response:
@@ -138,7 +148,7 @@ class DatabaseRoutes:
 
         You can undelete the database for as long as cold storage retains its data. Requires the `admin` scope.
         """
-        await self._management.delete(normalize_name_or_id(database))
+        await self._database_manager.delete(normalize_name_or_id(database))
         return success_response(None)
 
     async def undelete_database(
@@ -148,21 +158,23 @@ class DatabaseRoutes:
 
         The recovered database has a new UUID, and its former UUID also continues to work. Requires the `admin` scope.
         """
-        name = new_name(body.new_name) if body and body.new_name else ""
+        name = checked_new_database_name(body.new_name) if body and body.new_name else ""
         return success_response(
-            _database_summary(await self._management.undelete(normalize_name_or_id(database), name))
+            _database_summary(await self._database_manager.undelete(normalize_name_or_id(database), name))
         )
 
     async def _set_replication(self, database: str, mode: str) -> Response:
         name = normalize_name_or_id(database)
         if mode:
-            return success_response(_database_summary(await self._management.replicate(name, mode)))
-        return success_response(_database_summary(await self._management.lookup(name)))
+            return success_response(
+                _database_summary(await self._database_manager.set_replication(name, mode))
+            )
+        return success_response(_database_summary(await self._database_manager.lookup(name)))
 
-    async def _details(self, entry: DatabaseEntry, fields: set[str]) -> dict[str, Any]:
+    async def _fetch_database_details(self, entry: DatabaseEntry, fields: set[str]) -> dict[str, Any]:
         found = _database_summary(entry)
         if not fields or fields & _FIELDS_NEEDING_QUERY:
-            database = await self._management.open(entry.database_id)
+            database = await self._database_manager.open(entry.database_id)
             counted = await database.prepare(_COUNT_TABLES_SQL).all()
             found["num_tables"] = counted.results[0]["count(*)"]
             found["file_size"] = counted.meta.size_after
@@ -171,7 +183,7 @@ class DatabaseRoutes:
 
 def _database_summary(entry: DatabaseEntry) -> dict[str, Any]:
     return {
-        "uuid": uuid_of(entry.database_id),
+        "uuid": format_database_uuid(entry.database_id),
         "name": entry.name,
         "version": "production",
         "created_at": format_time_us(entry.created_us),

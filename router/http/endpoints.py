@@ -15,8 +15,8 @@ from raylite.router.http.envelope import Failed
 from raylite.router.http.guard import AccessRule, EndpointGuard
 
 API_BASE_PATH: Final = "/client/v4"
-DATABASES: Final = "/accounts/{account}/d1/database"
-DATABASE: Final = DATABASES + "/{database}"
+DATABASE_LIST_PATH: Final = "/accounts/{account}/d1/database"
+DATABASE_PATH: Final = DATABASE_LIST_PATH + "/{database}"
 
 _BEARER_SCHEME: Final = HTTPBearer(auto_error=False, description="An API token from `raylite token create`.")
 _ERROR_DESCRIPTIONS: Final = {
@@ -34,7 +34,7 @@ _ERROR_DESCRIPTIONS: Final = {
 
 _BINARY_SCHEMA: Final = {"schema": {"type": "string", "format": "binary"}}
 
-Endpoint = Callable[..., Coroutine[Any, Any, Response]]
+EndpointHandler = Callable[..., Coroutine[Any, Any, Response]]
 
 
 class EndpointRegistry:
@@ -48,7 +48,7 @@ class EndpointRegistry:
         self,
         method: str,
         path: str,
-        endpoint: Endpoint,
+        endpoint: EndpointHandler,
         rule: AccessRule,
         result: type[BaseModel] | None = None,
         *,
@@ -92,5 +92,5 @@ class EndpointRegistry:
             openapi_extra=request_body,
             responses=responses,
             dependencies=[] if signed else [Depends(_BEARER_SCHEME)],
-            route_class_override=self._guard.route(rule),
+            route_class_override=self._guard.make_route_class(rule),
         )

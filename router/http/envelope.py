@@ -38,14 +38,18 @@ T = TypeVar("T")
 
 CODE_FAILED: Final = 7500
 CODE_NOT_FOUND: Final = 7404
-EXISTS: Final = 7502
+CODE_DATABASE_EXISTS: Final = 7502
 CODE_INVALID_REQUEST: Final = 7400
 CODE_ACCESS_DENIED: Final = 10000
 CODE_NO_ROUTE: Final = 7003
 OUTCOME_UNKNOWN_STATUS: Final = 424
 
-_RETRY_AFTER: Final = {"retry-after": "1"}
-_HEADERS_BY_STATUS: Final = {401: {"www-authenticate": "Bearer"}, 429: _RETRY_AFTER, 503: _RETRY_AFTER}
+_RETRY_AFTER_HEADER: Final = {"retry-after": "1"}
+_HEADERS_BY_STATUS: Final = {
+    401: {"www-authenticate": "Bearer"},
+    429: _RETRY_AFTER_HEADER,
+    503: _RETRY_AFTER_HEADER,
+}
 _CODES_BY_STATUS: Final = {
     401: CODE_ACCESS_DENIED,
     403: CODE_ACCESS_DENIED,
@@ -128,7 +132,7 @@ def classify_error(error: Exception) -> tuple[int, int, str]:
             return (
                 400,
                 CODE_INVALID_REQUEST,
-                f"invalid request: {_validation_problems(error)}. Nothing was run.",
+                f"invalid request: {_format_validation_errors(error)}. Nothing was run.",
             )
         case HTTPException():
             return (
@@ -149,7 +153,7 @@ def _status_and_code(error: Error) -> tuple[int, int]:
         case DatabaseNotFound() | InvalidName():
             return 404, CODE_NOT_FOUND
         case DatabaseExists():
-            return 400, EXISTS
+            return 400, CODE_DATABASE_EXISTS
         case Invalid():
             return 400, CODE_FAILED
         case Overloaded():
@@ -160,7 +164,7 @@ def _status_and_code(error: Error) -> tuple[int, int]:
             return 500, CODE_FAILED
 
 
-def _validation_problems(error: RequestValidationError) -> str:
+def _format_validation_errors(error: RequestValidationError) -> str:
     problems = [f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors()]
     return "; ".join(problems[:5])
 

@@ -23,15 +23,15 @@ from raylite.policies.errors import (
 NO_STATEMENT_MESSAGE: Final = "No SQL statements detected."
 WRONG_PARAMETER_COUNT_MESSAGE: Final = "Wrong number of parameter bindings for SQL query."
 STATEMENT_TOO_LONG_MESSAGE: Final = "statement too long: SQLITE_TOOBIG"
-NO_VACUUM_MESSAGE: Final = "cannot VACUUM from within a transaction: SQLITE_ERROR"
+VACUUM_NOT_ALLOWED_MESSAGE: Final = "cannot VACUUM from within a transaction: SQLITE_ERROR"
 VALUE_TOO_BIG_MESSAGE: Final = "string or blob too big: SQLITE_TOOBIG"
 RETRYABLE_ERROR_PREFIX: Final = "Network connection lost."
 """The prefix of a temporary error. D1's documentation tells Workers to retry an error that contains this text."""
 
 _WRONG_PARAMETER_COUNT_PREFIX: Final = "Incorrect number of bindings"
-_ABSOLUTE_PATH: Final = re.compile(r"(?<![^\s'\"(])(?:/[^\s/]+)+/([^\s/]+)")
+_ABSOLUTE_PATH_PATTERN: Final = re.compile(r"(?<![^\s'\"(])(?:/[^\s/]+)+/([^\s/]+)")
 _TRANSACTION_KEYWORDS: Final = frozenset({"BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE"})
-_NO_TRANSACTION_MESSAGE: Final = (
+_TRANSACTION_NOT_ALLOWED_MESSAGE: Final = (
     "To execute a transaction, please use the state.storage.transaction() or state.storage.transactionSync() APIs "
     "instead of the SQL BEGIN TRANSACTION or SAVEPOINT statements. The JavaScript API is safer because it will "
     "automatically roll back on exceptions, and because it interacts correctly with Durable Objects' automatic atomic "
@@ -47,7 +47,7 @@ def query_error_text(error: Error) -> str:
     """Return the error message for a failed query. A forbidden statement gets the message that D1 gives for it."""
     if isinstance(error, NotAllowed):
         return (
-            _NO_TRANSACTION_MESSAGE
+            _TRANSACTION_NOT_ALLOWED_MESSAGE
             if error.what.split()[0] in _TRANSACTION_KEYWORDS
             else "not authorized: SQLITE_AUTH"
         )
@@ -64,14 +64,14 @@ def error_text(error: Error) -> str:
         case ParameterError() if error.message.startswith(_WRONG_PARAMETER_COUNT_PREFIX):
             return WRONG_PARAMETER_COUNT_MESSAGE
         case _:
-            return without_paths(str(error))
+            return strip_directories_from_paths(str(error))
 
 
-def without_paths(text: str) -> str:
+def strip_directories_from_paths(text: str) -> str:
     """Reduce each absolute path in a message to its file name, so that clients do not learn the server's
     directories.
     """
-    return _ABSOLUTE_PATH.sub(r"\1", text)
+    return _ABSOLUTE_PATH_PATTERN.sub(r"\1", text)
 
 
 def _sqlite_error_text(error: StatementError) -> str:

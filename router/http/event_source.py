@@ -11,14 +11,14 @@ import msgspec
 from starlette.datastructures import Headers
 from starlette.types import Message, Scope, Send
 
-from raylite.router.http.event_stream import MEDIA_TYPE, event
+from raylite.router.http.event_stream import MEDIA_TYPE, encode_server_sent_event
 
 _STREAM_PATH_SUFFIXES: Final = ("/watch", "/changes")
 _RETRYABLE_STATUSES: Final = (429, 503)
-_HEADERS: Final = [(b"content-type", MEDIA_TYPE.encode()), (b"cache-control", b"no-store")]
+_EVENT_STREAM_HEADERS: Final = [(b"content-type", MEDIA_TYPE.encode()), (b"cache-control", b"no-store")]
 
 
-def is_event_source(scope: Scope) -> bool:
+def is_event_source_request(scope: Scope) -> bool:
     """Return whether a request for a stream has the headers of an `EventSource`.
 
     An `EventSource` fetches with the cache mode `no-store`, for which the Fetch standard adds `Pragma: no-cache`.
@@ -30,7 +30,7 @@ def is_event_source(scope: Scope) -> bool:
     return headers.get("accept") == MEDIA_TYPE and headers.get("pragma") == "no-cache"
 
 
-def with_retryable_refusals(send: Send) -> Send:
+def send_retryable_errors_as_events(send: Send) -> Send:
     """Wrap an ASGI `send` so that a 429 or 503 response becomes an event stream with status 200.
 
     The stream has a `retry` field and an `error` event, so that an `EventSource` reconnects.
@@ -47,13 +47,16 @@ def with_retryable_refusals(send: Send) -> Send:
         else:
             body.extend(message.get("body", b""))
             if not message.get("more_body"):
-                await send({**refusal, "status": 200, "headers": _HEADERS})
-                await send({**message, "body": _refusal_as_events(refusal, body)})
+                await send({**refusal, "status": 200, "headers": _EVENT_STREAM_HEADERS})
+                await send({**message, "body": _error_response_as_events(refusal, body)})
 
     return adapted
 
 
-def _refusal_as_events(start: Message, body: bytearray) -> bytes:
+def _error_response_as_events(start: Message, body: bytearray) -> bytes:
     retry_ms = 1000 * int(Headers(raw=[*start["headers"]]).get("retry-after", "1"))
     error = msgspec.json.decode(body)["errors"][0]
-    return b"retry: %d\n%b" % (retry_ms, event("error", {"status": start["status"], **error}))
+    return b"retry: %d\n%b" % (
+        retry_ms,
+        encode_server_sent_event("error", {"status": start["status"], **error}),
+    )

@@ -16,7 +16,12 @@ from starlette.types import Receive, Scope, Send
 
 from raylite.policies import limits
 from raylite.router.http.envelope import EXPECTED_ERRORS, classify_error, error_response, without_surrogates
-from raylite.router.http.reading import RejectedRequest, cancel_on_disconnect, client_key, wait_for_disconnect
+from raylite.router.http.reading import (
+    RejectedRequest,
+    cancel_on_disconnect,
+    client_identity,
+    wait_for_disconnect,
+)
 
 MEDIA_TYPE: Final = "text/event-stream"
 
@@ -26,7 +31,7 @@ EncodedEvents = AsyncGenerator[bytes]
 The response begins only after the first item, so that item must not wait for a change. It may be empty.
 """
 
-_HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
+_RESPONSE_HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
 """The response headers of an event stream. `x-accel-buffering` keeps nginx from holding events back."""
 _HEARTBEAT: Final = b": heartbeat\n\n"
 _STOPPING_MESSAGE: Final = "the gateway is stopping. Reconnect with the header Last-Event-ID to continue."
@@ -34,7 +39,7 @@ _INTERNAL_ERROR_MESSAGE: Final = "the gateway had an internal error, and its log
 _LOGGER: Final = logging.getLogger(__name__)
 
 
-def event(name: str, data: object, event_id: str = "") -> bytes:
+def encode_server_sent_event(name: str, data: object, event_id: str = "") -> bytes:
     """Encode one event. JSON escapes line breaks, so a user's text cannot start another field or event."""
     head = f"event: {name}\nid: {event_id}\n" if event_id else f"event: {name}\n"
     return b"%bdata: %b\n\n" % (head.encode(), msgspec.json.encode(data))
@@ -45,9 +50,9 @@ class OpenEventStreams:
 
     def __init__(self, is_stopping: Callable[[], bool]) -> None:
         self._is_stopping = is_stopping
-        self._open = Counter[str]()
+        self._stream_counts_by_client = Counter[str]()
 
-    def check_running(self) -> None:
+    def check_not_stopping(self) -> None:
         """Raise `RejectedRequest` if the gateway is stopping."""
         if self._is_stopping():
             raise RejectedRequest(503, _STOPPING_MESSAGE)
@@ -55,22 +60,24 @@ class OpenEventStreams:
     @contextmanager
     def reserve_slot(self, caller: str) -> Generator[None]:
         """Count a stream as open until the block exits. Raises `RejectedRequest` beyond the limit."""
-        self.check_running()
+        self.check_not_stopping()
         max_streams = limits.HTTP_STREAMS
-        if self._open.total() >= max_streams or self._open[caller] >= -(-max_streams // 2):
+        if self._stream_counts_by_client.total() >= max_streams or self._stream_counts_by_client[caller] >= -(
+            -max_streams // 2
+        ):
             raise RejectedRequest(
                 429,
                 f"too many event streams are open. A gateway serves {max_streams:,}, "
                 "and one client may use half of them. "
                 "Close a stream, or use another gateway.",
             )
-        self._open[caller] += 1
+        self._stream_counts_by_client[caller] += 1
         try:
             yield
         finally:
-            self._open[caller] -= 1
-            if not self._open[caller]:
-                del self._open[caller]
+            self._stream_counts_by_client[caller] -= 1
+            if not self._stream_counts_by_client[caller]:
+                del self._stream_counts_by_client[caller]
 
 
 class EventStream(Response):
@@ -90,16 +97,16 @@ class EventStream(Response):
         self, streams: OpenEventStreams, events: EncodedEvents, check_access: Callable[[], Awaitable[None]]
     ) -> None:
         self.status_code, self.background = 200, None
-        self.init_headers(_HEADERS)
-        self._streams, self._events, self._check_access = streams, events, check_access
+        self.init_headers(_RESPONSE_HEADERS)
+        self._open_streams, self._events, self._check_access = streams, events, check_access
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the event stream, or an HTTP error response if producing the first event fails."""
         request = Request(scope, receive)
         try:
             async with aclosing(self._events):
-                with self._streams.reserve_slot(client_key(scope)):
-                    first = await cancel_on_disconnect(request, self._next())
+                with self._open_streams.reserve_slot(client_identity(scope)):
+                    first = await cancel_on_disconnect(request, self._next_event())
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
                     last = await self._send_until_error(request, send, first or _HEARTBEAT)
         except EXPECTED_ERRORS as error:
@@ -107,7 +114,7 @@ class EventStream(Response):
         else:
             await send({"type": "http.response.body", "body": last})
 
-    async def _next(self) -> bytes:
+    async def _next_event(self) -> bytes:
         return await anext(self._events)
 
     async def _send_until_error(self, request: Request, send: Send, chunk: bytes) -> bytes:
@@ -121,14 +128,14 @@ class EventStream(Response):
                 if chunk or clock() - sent_at >= limits.HTTP_HEARTBEAT_SECONDS:
                     await send({"type": "http.response.body", "body": chunk or _HEARTBEAT, "more_body": True})
                     chunk, sent_at = b"", clock()
-                producing = producing or asyncio.create_task(self._next())
+                producing = producing or asyncio.create_task(self._next_event())
                 await asyncio.wait(
                     (producing, disconnect), timeout=check_seconds, return_when=asyncio.FIRST_COMPLETED
                 )
                 if disconnect.done():
                     return b""
                 try:
-                    self._streams.check_running()
+                    self._open_streams.check_not_stopping()
                     if clock() - checked_at >= check_seconds:
                         await self._check_access()
                         checked_at = clock()
@@ -148,4 +155,6 @@ class EventStream(Response):
 
 def _error_event(error: Exception) -> bytes:
     status, code, text = classify_error(error)
-    return event("error", {"status": status, "code": code, "message": without_surrogates(text)})
+    return encode_server_sent_event(
+        "error", {"status": status, "code": code, "message": without_surrogates(text)}
+    )

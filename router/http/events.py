@@ -21,16 +21,22 @@ from raylite.router.execution.results import TimedAnswer
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.features.feed.filter import NOW_CURSOR, TableFilter
 from raylite.router.features.feed.reader import Change
-from raylite.router.features.feed.settings import feed_info
+from raylite.router.features.feed.settings import read_feed_info
 from raylite.router.features.feed.streams import AsyncChanges
 from raylite.router.features.live.queries import ResultPoller
-from raylite.router.http.endpoints import DATABASE, EndpointRegistry
+from raylite.router.http.endpoints import DATABASE_PATH, EndpointRegistry
 from raylite.router.http.error_text import RefusedQuery
-from raylite.router.http.event_source import is_event_source
-from raylite.router.http.event_stream import MEDIA_TYPE, EncodedEvents, EventStream, OpenEventStreams, event
+from raylite.router.http.event_source import is_event_source_request
+from raylite.router.http.event_stream import (
+    MEDIA_TYPE,
+    EncodedEvents,
+    EventStream,
+    OpenEventStreams,
+    encode_server_sent_event,
+)
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import Account, Name, Sql
-from raylite.router.http.ports import Authorizer, Databases, authorize_query
+from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query
 from raylite.router.http.queries import BOOKMARK_HEADER
 from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
@@ -42,12 +48,12 @@ from raylite.router.http.reading import (
 from raylite.router.http.request_session import (
     estimate_response_bytes,
     format_results,
-    json_value,
     open_session,
+    to_json_value,
 )
-from raylite.router.http.requests import SqlEntry, StatementGroup, split_entries
+from raylite.router.http.requests import SqlWithParams, StatementGroup, split_into_statement_groups
 
-Session = Annotated[
+SessionBookmarkHeader = Annotated[
     str | None,
     Header(
         alias=BOOKMARK_HEADER,
@@ -58,8 +64,8 @@ Session = Annotated[
 LastEventId = Annotated[
     str, Header(alias="last-event-id", description="The id of the last event that the client has received.")
 ]
-SqlText = Annotated[str, Query(description="One statement that only reads.")]
-ParamsParameter = Annotated[str, Query(description="The values to bind, as a JSON array.")]
+SqlQueryParameter = Annotated[str, Query(description="One statement that only reads.")]
+BindValuesParameter = Annotated[str, Query(description="The values to bind, as a JSON array.")]
 After = Annotated[
     str,
     Query(
@@ -69,13 +75,13 @@ After = Annotated[
         )
     ),
 ]
-Tables = Annotated[
+TableFilterParameter = Annotated[
     list[str] | None, Query(description="Send only this table's changes. Repeat it for more tables.")
 ]
 
-_RESULT_ID_PATTERN: Final = re.compile(rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * DIGEST_BYTES}}})")
+_RESULT_EVENT_ID_PATTERN: Final = re.compile(rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * DIGEST_BYTES}}})")
 _ACCESS_LOST_MESSAGE: Final = "the API token was revoked, has expired, or no longer permits this stream"
-_CHANGE_OVERHEAD_BYTES: Final = 1000
+_ENCODING_OVERHEAD_BYTES_PER_CHANGE: Final = 1000
 """The estimated cost of encoding one change, in bytes, apart from its text and blobs."""
 
 
@@ -83,9 +89,9 @@ class EventRoutes:
     """The routes of live queries and of the change feed."""
 
     def __init__(
-        self, databases: Databases, authorizer: Authorizer, stats: QueryStats, streams: OpenEventStreams
+        self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats, streams: OpenEventStreams
     ) -> None:
-        self._databases, self._authorizer, self._stats, self._streams = (
+        self._databases, self._authorizer, self._query_stats, self._open_streams = (
             databases,
             authorizer,
             stats,
@@ -94,19 +100,21 @@ class EventRoutes:
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `watch` and `changes` endpoints."""
-        rule = AccessRule(Scope.READ, alternatives=(Scope.WRITE,))
-        endpoints.add("GET", f"{DATABASE}/watch", self.watch, rule, response_media_type=MEDIA_TYPE)
-        endpoints.add("POST", f"{DATABASE}/watch", self.watch_with_body, rule, response_media_type=MEDIA_TYPE)
-        endpoints.add("GET", f"{DATABASE}/changes", self.changes, rule, response_media_type=MEDIA_TYPE)
+        rule = AccessRule(Scope.READ, alternative_scopes=(Scope.WRITE,))
+        endpoints.add("GET", f"{DATABASE_PATH}/watch", self.watch, rule, response_media_type=MEDIA_TYPE)
+        endpoints.add(
+            "POST", f"{DATABASE_PATH}/watch", self.watch_with_body, rule, response_media_type=MEDIA_TYPE
+        )
+        endpoints.add("GET", f"{DATABASE_PATH}/changes", self.changes, rule, response_media_type=MEDIA_TYPE)
 
     async def watch(
         self,
         request: Request,
         account: Account,
         database: Name,
-        sql: SqlText,
-        params: ParamsParameter = "[]",
-        session: Session = None,
+        sql: SqlQueryParameter,
+        params: BindValuesParameter = "[]",
+        session: SessionBookmarkHeader = None,
         last_event_id: LastEventId = "",
     ) -> Response:
         """Watch a query, and receive its result as a server-sent event whenever the result changes.
@@ -118,7 +126,9 @@ class EventRoutes:
             values = msgspec.json.decode(params, type=list[object])
         except (ValueError, RecursionError) as error:
             raise RejectedRequest(400, f"`params` is not a JSON array: {error}. Nothing was run.") from error
-        return await self._watch(request, database, SqlEntry(sql, values), session, last_event_id)
+        return await self._start_live_query(
+            request, database, SqlWithParams(sql, values), session, last_event_id
+        )
 
     async def watch_with_body(
         self,
@@ -126,14 +136,16 @@ class EventRoutes:
         account: Account,
         database: Name,
         body: Sql,
-        session: Session = None,
+        session: SessionBookmarkHeader = None,
         last_event_id: LastEventId = "",
     ) -> Response:
         """Watch a query that is given in the request body.
 
         The events are those of the `GET` route. Requires the `read` scope.
         """
-        return await self._watch(request, database, SqlEntry(body.sql, body.params), session, last_event_id)
+        return await self._start_live_query(
+            request, database, SqlWithParams(body.sql, body.params), session, last_event_id
+        )
 
     async def changes(
         self,
@@ -141,8 +153,8 @@ class EventRoutes:
         account: Account,
         database: Name,
         after: After = "",
-        table: Tables = None,
-        session: Session = None,
+        table: TableFilterParameter = None,
+        session: SessionBookmarkHeader = None,
         last_event_id: LastEventId = "",
     ) -> Response:
         """Follow the change feed, and receive each change as a server-sent event.
@@ -151,46 +163,48 @@ class EventRoutes:
         event ends the stream. Requires the `read` scope.
         """
         # The D1 dialect hides the feed's tables, and the client sends no SQL here.
-        asker, may_write = await self._open(request, database, session, Dialect.RAYLITE)
-        position = _position_event if is_event_source(request.scope) else _encode_id_field
+        asker, may_write = await self._open_session(request, database, session, Dialect.RAYLITE)
+        position = _encode_position_event if is_event_source_request(request.scope) else _encode_id_field
         events = _stream_changes(asker, last_event_id or after, TableFilter(table or ()), position)
-        return self._stream(request, database, events, may_write=may_write)
+        return self._build_stream_response(request, database, events, may_write=may_write)
 
-    async def _watch(
-        self, request: Request, database: str, entry: SqlEntry, session: str | None, last_event_id: str
+    async def _start_live_query(
+        self, request: Request, database: str, entry: SqlWithParams, session: str | None, last_event_id: str
     ) -> Response:
-        groups = await run_off_loop_if_large(partial(split_entries, [entry]), len(entry.sql))
+        groups = await run_off_loop_if_large(partial(split_into_statement_groups, [entry]), len(entry.sql))
         if len(groups[0].statements) > 1:
             raise RefusedQuery("a live query must be a single statement. Nothing was run.")
-        asker, may_write = await self._open(request, database, session, Dialect.D1)
+        asker, may_write = await self._open_session(request, database, session, Dialect.D1)
         digest = b""
         if last_event_id:
-            if (parts := _RESULT_ID_PATTERN.fullmatch(last_event_id)) is None:
+            if (parts := _RESULT_EVENT_ID_PATTERN.fullmatch(last_event_id)) is None:
                 raise RejectedRequest(
                     400, "Last-Event-ID is not the id of a `result` event. Nothing was run."
                 )
-            asker.see(parts[1])
+            asker.require_bookmark(parts[1])
             digest = bytes.fromhex(parts[2])
         poller = ResultPoller(asker, groups[0].statements[0], asker.seconds, digest)
-        return self._stream(request, database, self._stream_results(poller, groups), may_write=may_write)
+        return self._build_stream_response(
+            request, database, self._stream_results(poller, groups), may_write=may_write
+        )
 
     async def _stream_results(self, poller: ResultPoller, groups: Sequence[StatementGroup]) -> EncodedEvents:
         idle_seconds = 0.0  # the first item must not wait for a change
         while True:
-            asked, idle_seconds = await poller.wait(idle_seconds), math.inf
+            asked, idle_seconds = await poller.wait_for_changed_result(idle_seconds), math.inf
             if asked is None:
                 yield b""
                 continue
-            self._stats.add(poller.session.database_id, groups[0].statements, asked.answer.results)
+            self._query_stats.add(poller.session.database_id, groups[0].statements, asked.answer.results)
             encoded, asked = (
                 await run_off_loop_if_large(
-                    partial(_result_event, poller, asked, groups), estimate_response_bytes(asked)
+                    partial(_encode_result_event, poller, asked, groups), estimate_response_bytes(asked)
                 ),
                 None,
             )
             yield encoded
 
-    async def _open(
+    async def _open_session(
         self, request: Request, database: str, session: str | None, dialect: Dialect
     ) -> tuple[SessionAsker, bool]:
         """Open a database session for an event stream. Return the session, and whether the client may write.
@@ -203,7 +217,9 @@ class EventRoutes:
         target = await self._databases.find(normalize_name_or_id(database))
         return open_session(target, session, dialect, may_write=may_write), may_write
 
-    def _stream(self, request: Request, database: str, events: EncodedEvents, *, may_write: bool) -> Response:
+    def _build_stream_response(
+        self, request: Request, database: str, events: EncodedEvents, *, may_write: bool
+    ) -> Response:
         token, named = bearer_token(request), normalize_name_or_id(request.state.database)
 
         async def check_access() -> None:
@@ -212,20 +228,20 @@ class EventRoutes:
             if leave is None or leave.database != database or (may_write and not still_may_write):
                 raise RejectedRequest(403, _ACCESS_LOST_MESSAGE)
 
-        return EventStream(self._streams, events, check_access)
+        return EventStream(self._open_streams, events, check_access)
 
 
-def _result_event(poller: ResultPoller, asked: TimedAnswer, groups: Sequence[StatementGroup]) -> bytes:
-    bookmark = poller.accept(asked)
+def _encode_result_event(poller: ResultPoller, asked: TimedAnswer, groups: Sequence[StatementGroup]) -> bytes:
+    bookmark = poller.mark_result_consumed(asked)
     data = {**format_results(asked, groups, "")[0], "bookmark": bookmark}
-    return event("result", data, f"{bookmark}.{poller.digest.hex()}")
+    return encode_server_sent_event("result", data, f"{bookmark}.{poller.last_result_digest.hex()}")
 
 
 async def _stream_changes(
     asker: SessionAsker, after: str, tables: TableFilter, position: Callable[[str], bytes]
 ) -> EncodedEvents:
     if after == NOW_CURSOR:
-        after = (await feed_info(asker)).cursor or ""
+        after = (await read_feed_info(asker)).cursor or ""
     async with AsyncChanges(asker, after or None, timeout=asker.seconds) as feed:
         await feed.start()
         yield position(after) if after else b""
@@ -245,14 +261,14 @@ def _encode_id_field(cursor: str) -> bytes:
     return f"id: {cursor}\n\n".encode()
 
 
-def _position_event(cursor: str) -> bytes:
+def _encode_position_event(cursor: str) -> bytes:
     """Encode a cursor as a `position` event. npm's `eventsource` before version 5 ignores an id without data."""
-    return event("position", {"cursor": cursor}, cursor)
+    return encode_server_sent_event("position", {"cursor": cursor}, cursor)
 
 
 def _estimate_change_bytes(changes: Sequence[Change]) -> int:
     values = (value for one in changes for row in (one.old, one.new) if row for value in row.values())
-    return _CHANGE_OVERHEAD_BYTES * len(changes) + sum(
+    return _ENCODING_OVERHEAD_BYTES_PER_CHANGE * len(changes) + sum(
         len(value) for value in values if isinstance(value, str | bytes)
     )
 
@@ -262,6 +278,6 @@ def _encode_changes(changes: Sequence[Change]) -> bytes:
     for change in changes:
         data = msgspec.structs.asdict(change)
         for key in ("old", "new"):
-            data[key] = data[key] and {name: json_value(value) for name, value in data[key].items()}
-        encoded.append(event("change", data, change.cursor))
+            data[key] = data[key] and {name: to_json_value(value) for name, value in data[key].items()}
+        encoded.append(encode_server_sent_event("change", data, change.cursor))
     return b"".join(encoded)

@@ -20,24 +20,26 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Overloaded
 from raylite.policies.tokens import Scope
 from raylite.router.features.files.transfer.common import Exported, ProgressCallback
-from raylite.router.http.endpoints import API_BASE_PATH, DATABASE, EndpointRegistry
+from raylite.router.http.endpoints import API_BASE_PATH, DATABASE_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
-from raylite.router.http.guard import AccessRule, EndpointGuard, audited
+from raylite.router.http.guard import AccessRule, EndpointGuard, audit_on_exit
 from raylite.router.http.models import Account, DumpOptions, ExportBody, ExportState, Name
-from raylite.router.http.ports import Management
+from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.reading import RejectedRequest, external_base_url, normalize_name_or_id
-from raylite.router.http.transfers import Spool, TransferJob, TransferTable
+from raylite.router.http.transfers import SpoolDirectory, TransferJob, TransferTable
 
 _AUDIT_ACTION: Final = "export"
 _SQL_MEDIA_TYPE: Final = "application/sql"
-_FILES_PATH: Final = "/d1-exports"
+_DOWNLOAD_URL_PATH: Final = "/d1-exports"
 
 
 class Export:
     """One export, with its job and its file. `is_downloaded` is true once the file has been sent."""
 
-    def __init__(self, entry: DatabaseEntry, path: Path, job: TransferJob[Exported], spool: Spool) -> None:
-        self.entry, self.path, self.job, self._spool = entry, path, job, spool
+    def __init__(
+        self, entry: DatabaseEntry, path: Path, job: TransferJob[Exported], spool: SpoolDirectory
+    ) -> None:
+        self.database_entry, self.path, self.job, self._spool = entry, path, job, spool
         self.is_downloaded = False
 
     @property
@@ -51,11 +53,11 @@ class Export:
         return self.is_downloaded
 
     @property
-    def keep_seconds(self) -> float:
+    def idle_ttl_seconds(self) -> float:
         """How long a finished export waits for its download, or an unfinished one for the next poll."""
         return limits.HTTP_FILE_SECONDS if self.job.status == "complete" else limits.HTTP_POLL_SECONDS
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         """Cancel the export and remove its file."""
         self.job.task.cancel()
         self.job.task.add_done_callback(lambda _: self._spool.remove(self.path))
@@ -64,17 +66,17 @@ class Export:
 class ExportRoutes:
     """The endpoints that start, poll and download exports."""
 
-    def __init__(self, management: Management, guard: EndpointGuard, spool: Spool) -> None:
-        self._management, self._guard, self._spool = management, guard, spool
-        self._transfers: TransferTable[Export] = TransferTable("export", "Start a new export.")
+    def __init__(self, management: DatabaseManager, guard: EndpointGuard, spool: SpoolDirectory) -> None:
+        self._database_manager, self._guard, self._spool = management, guard, spool
+        self._exports: TransferTable[Export] = TransferTable("export", "Start a new export.")
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the export endpoints."""
         rule = AccessRule(Scope.READ, _AUDIT_ACTION, audit_denials_only=True)
-        endpoints.add("POST", f"{DATABASE}/export", self.export_database, rule, Answered[ExportState])
+        endpoints.add("POST", f"{DATABASE_PATH}/export", self.export_database, rule, Answered[ExportState])
         endpoints.add(
             "GET",
-            f"{_FILES_PATH}/{{key}}",
+            f"{_DOWNLOAD_URL_PATH}/{{key}}",
             self.fetch_export,
             AccessRule(None, max_body_bytes=0),
             signed=True,
@@ -83,7 +85,7 @@ class ExportRoutes:
 
     def close(self) -> None:
         """Cancel all exports and remove their files."""
-        self._transfers.clear()
+        self._exports.clear()
 
     async def export_database(
         self, request: Request, account: Account, database: Name, body: ExportBody
@@ -93,13 +95,13 @@ class ExportRoutes:
         To poll, send the `at_bookmark` of the previous response as `current_bookmark`. The gateway cancels an export
         that is not polled for a minute. Unlike D1's, the export includes virtual tables. Requires the `read` scope.
         """
-        entry = await self._management.lookup(normalize_name_or_id(database))
+        entry = await self._database_manager.lookup(normalize_name_or_id(database))
         key = body.current_bookmark or await self._start_export(
             request, entry, body.dump_options or DumpOptions()
         )
-        export = self._get_for_database(entry, key)
+        export = self._get_export_of_database(entry, key)
         await export.job.wait()
-        self._transfers.touch(key)
+        self._exports.touch(key)
         return success_response(_export_state(export, key, external_base_url(request)))
 
     async def fetch_export(self, key: str) -> Response:
@@ -107,7 +109,7 @@ class ExportRoutes:
 
         Use the `signed_url` from the export's result. The URL requires no token.
         """
-        export = self._transfers.get(key)
+        export = self._exports.get(key)
         if export.job.status != "complete":
             raise RejectedRequest(
                 404, "the export is still running or has failed. Poll the export for its status."
@@ -122,16 +124,19 @@ class ExportRoutes:
             export.path,
             headers={"cache-control": "no-store"},
             media_type=_SQL_MEDIA_TYPE,
-            filename=_file_name(export.entry),
+            filename=_file_name(export.database_entry),
             background=BackgroundTask(mark_downloaded),
         )
 
     async def _start_export(self, request: Request, entry: DatabaseEntry, options: DumpOptions) -> str:
-        database, who = await self._management.open(entry.database_id), await self._guard.who(request)
-        path = await self._new_path()
+        database, who = (
+            await self._database_manager.open(entry.database_id),
+            await self._guard.client_name(request),
+        )
+        path = await self._allocate_export_path()
 
         async def work(watch: ProgressCallback) -> Exported:
-            with audited(who, _AUDIT_ACTION, entry.name):
+            with audit_on_exit(who, _AUDIT_ACTION, entry.name):
                 return await database.export(
                     path,
                     kind="sql",
@@ -141,22 +146,22 @@ class ExportRoutes:
                     progress=watch,
                 )
 
-        return self._transfers.add(lambda: Export(entry, path, self._spool.start_job(work), self._spool))
+        return self._exports.add(lambda: Export(entry, path, self._spool.start_job(work), self._spool))
 
-    async def _new_path(self) -> Path:
+    async def _allocate_export_path(self) -> Path:
         """Return a path for a new export file. If the spool is full, evict the downloaded exports first."""
         try:
             return await self._spool.new_path()
         except Overloaded:
-            while self._transfers.evict_one():
+            while self._exports.evict_one():
                 pass
             await asyncio.sleep(0)  # a task's callbacks run at the loop's next turn
             await self._spool.wait_for_removals()
             return await self._spool.new_path()
 
-    def _get_for_database(self, entry: DatabaseEntry, key: str) -> Export:
-        export = self._transfers.get(key)
-        if export.entry.database_id != entry.database_id:
+    def _get_export_of_database(self, entry: DatabaseEntry, key: str) -> Export:
+        export = self._exports.get(key)
+        if export.database_entry.database_id != entry.database_id:
             raise RejectedRequest(404, "the export belongs to another database.")
         return export
 
@@ -167,12 +172,12 @@ def _export_state(export: Export, key: str, base: str) -> dict[str, object]:
         "type": "export",
         "status": export.job.status,
         "at_bookmark": key,
-        "messages": export.job.messages(),
+        "messages": export.job.take_progress_messages(),
         "error": export.job.error_message,
     }
     if export.job.status == "complete":
-        url = f"{base.rstrip('/')}{API_BASE_PATH}{_FILES_PATH}/{key}"
-        state["result"] = {"filename": _file_name(export.entry), "signed_url": url}
+        url = f"{base.rstrip('/')}{API_BASE_PATH}{_DOWNLOAD_URL_PATH}/{key}"
+        state["result"] = {"filename": _file_name(export.database_entry), "signed_url": url}
     return state
 
 

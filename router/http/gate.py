@@ -18,21 +18,21 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from raylite.policies import limits
 from raylite.policies.rate import RateLimiter
 from raylite.router.http.envelope import CODE_FAILED, OUTCOME_UNKNOWN_STATUS
-from raylite.router.http.event_source import is_event_source, with_retryable_refusals
+from raylite.router.http.event_source import is_event_source_request, send_retryable_errors_as_events
 from raylite.router.http.event_stream import MEDIA_TYPE
-from raylite.router.http.reading import client_key
+from raylite.router.http.reading import client_identity
 
 _OVERLOADED_MESSAGE: Final = "D1 DB is overloaded. Too many requests queued. Nothing was run. Try again."
 _SEND_CHUNK_BYTES: Final = 64 << 10
-_CROSS_SITE_VALUES: Final = ("cross-site", "same-site")
+_REJECTED_SEC_FETCH_SITE_VALUES: Final = ("cross-site", "same-site")
 _CROSS_SITE_MESSAGE: Final = (
     "the gateway does not accept browser requests from pages of another origin. Nothing was run."
 )
-_NOT_LOCAL_MESSAGE: Final = (
+_NON_LOOPBACK_HOST_MESSAGE: Final = (
     "the gateway runs without tokens, so the Host header must be localhost or a loopback address, and any Origin "
     "header must match it. Nothing was run."
 )
-_STOPPED_MESSAGE: Final = (
+_GATEWAY_STOPPED_MESSAGE: Final = (
     "the gateway stopped while the request was in flight. A write may or may not have taken effect. "
     "Check whether it did before you retry the request."
 )
@@ -41,7 +41,7 @@ _RATE_LIMITED_MESSAGE: Final = (
 )
 
 
-class Gate:
+class AdmissionMiddleware:
     """ASGI middleware that admits or rejects each request.
 
     A client is identified by its Authorization header, or else by its address. One client may use at most
@@ -69,8 +69,8 @@ class Gate:
         *,
         local: bool = False,
     ) -> None:
-        self._application, self._max_requests, self._local = application, max_requests, local
-        self._rate_limiter = RateLimiter(rate, limits.HTTP_RATE_LIMITED_CLIENTS) if rate else None
+        self._application, self._max_requests, self._is_loopback_only = application, max_requests, local
+        self._rate_limiter = RateLimiter(rate, limits.MAX_RATE_LIMITER_CLIENTS) if rate else None
         self.requests_in_flight = 0
         self._requests_by_client = Counter[str]()
         self._unsent_bytes = Counter[str]()
@@ -80,9 +80,9 @@ class Gate:
         if scope["type"] != "http":
             await self._application(scope, receive, send)
             return
-        if is_event_source(scope):
-            send = with_retryable_refusals(send)
-        caller = client_key(scope)
+        if is_event_source_request(scope):
+            send = send_retryable_errors_as_events(send)
+        caller = client_identity(scope)
         rejection = self._check_admission(scope, caller)
         if rejection is not None:
             await rejection(scope, receive, send)
@@ -133,7 +133,7 @@ class Gate:
         except asyncio.CancelledError:
             if has_begun:
                 raise
-            await _rejection_response(OUTCOME_UNKNOWN_STATUS, _STOPPED_MESSAGE)(scope, receive, send)
+            await _rejection_response(OUTCOME_UNKNOWN_STATUS, _GATEWAY_STOPPED_MESSAGE)(scope, receive, send)
         finally:
             slot.close()
 
@@ -145,10 +145,10 @@ class Gate:
 
     def _check_admission(self, scope: Scope, caller: str) -> Response | None:
         headers = Headers(scope=scope)
-        if headers.get("sec-fetch-site") in _CROSS_SITE_VALUES:
+        if headers.get("sec-fetch-site") in _REJECTED_SEC_FETCH_SITE_VALUES:
             return _rejection_response(403, _CROSS_SITE_MESSAGE)
-        if self._local and not _is_local_request(headers):
-            return _rejection_response(403, _NOT_LOCAL_MESSAGE)
+        if self._is_loopback_only and not _is_local_request(headers):
+            return _rejection_response(403, _NON_LOOPBACK_HOST_MESSAGE)
         if scope["path"] == "/health":
             return None
         is_full = (

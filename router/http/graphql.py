@@ -22,12 +22,12 @@ from raylite.router.http.endpoints import EndpointRegistry
 from raylite.router.http.envelope import without_surrogates
 from raylite.router.http.guard import AccessRule, EndpointGuard
 from raylite.router.http.models import GraphqlAnswer, GraphqlBody
-from raylite.router.http.ports import Management
+from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.query_stats import QueryStats, QueryTotals
-from raylite.router.http.reading import normalize_name_or_id, uuid_of
+from raylite.router.http.reading import format_database_uuid, normalize_name_or_id
 
-_QUERY_GROUPS: Final = "d1QueriesAdaptiveGroups"
-_HOURLY_GROUPS: Final = "d1AnalyticsAdaptiveGroups"
+_STATS_BY_SQL_DATASET: Final = "d1QueriesAdaptiveGroups"
+_STATS_BY_HOUR_DATASET: Final = "d1AnalyticsAdaptiveGroups"
 _LIMIT_PATTERN: Final = re.compile(r"\blimit:\s*(\d{1,9})")
 _ORDER_BY_PATTERN: Final = re.compile(
     r"\borderBy:\s*\[\s*(?:(sum|avg)_(queryDurationMs|rowsRead|rowsWritten|rowsReturned)|(count))_(ASC|DESC)"
@@ -54,12 +54,12 @@ class StatsFilter(msgspec.Struct, frozen=True):
 class GraphqlRoutes:
     """The GraphQL endpoint for query statistics."""
 
-    def __init__(self, management: Management, guard: EndpointGuard, stats: QueryStats) -> None:
-        self._management, self._guard, self._stats = management, guard, stats
+    def __init__(self, management: DatabaseManager, guard: EndpointGuard, stats: QueryStats) -> None:
+        self._database_manager, self._guard, self._query_stats = management, guard, stats
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the GraphQL endpoint."""
-        rule = AccessRule(None, max_body_bytes=limits.HTTP_GRAPHQL_BYTES, needs_known_client=True)
+        rule = AccessRule(None, max_body_bytes=limits.HTTP_GRAPHQL_BYTES, authenticate_before_body=True)
         endpoints.add("POST", "/graphql", self.graphql, rule, GraphqlAnswer)
 
     async def graphql(self, request: Request, body: GraphqlBody) -> Response:
@@ -70,30 +70,38 @@ class GraphqlRoutes:
         """
         try:
             stats_filter = _parse_filter(body.variables)
-            admitted = await self._guard.admit(request, Scope.READ, stats_filter.database)
+            admitted = await self._guard.authorize_request(request, Scope.READ, stats_filter.database)
             if admitted:
-                found = await self._management.lookup(admitted)
+                found = await self._database_manager.lookup(admitted)
                 stats_filter = msgspec.structs.replace(stats_filter, database=found.database_id)
-            groups = self._groups(body.query, stats_filter)
+            groups = self._aggregate_query_stats(body.query, stats_filter)
         except Error as error:
             return _json_response({"data": None, "errors": [{"message": without_surrogates(str(error))}]})
         return _json_response({"data": {"viewer": {"accounts": [groups]}}, "errors": None})
 
-    def _groups(self, query: str, stats_filter: StatsFilter) -> dict[str, list[dict[str, object]]]:
-        if _QUERY_GROUPS in query:
-            found = self._stats.totals_by_sql(
+    def _aggregate_query_stats(
+        self, query: str, stats_filter: StatsFilter
+    ) -> dict[str, list[dict[str, object]]]:
+        if _STATS_BY_SQL_DATASET in query:
+            found = self._query_stats.totals_by_sql(
                 stats_filter.database, stats_filter.start_time, stats_filter.end_time
             )
             return {
-                _QUERY_GROUPS: _sort_and_limit([_sql_group(*key, one) for key, one in found.items()], query)
+                _STATS_BY_SQL_DATASET: _sort_and_limit(
+                    [_format_stats_of_sql(*key, one) for key, one in found.items()], query
+                )
             }
-        if _HOURLY_GROUPS in query:
-            hours = self._stats.totals_by_hour(
+        if _STATS_BY_HOUR_DATASET in query:
+            hours = self._query_stats.totals_by_hour(
                 stats_filter.database, stats_filter.start_time, stats_filter.end_time
             )
-            return {_HOURLY_GROUPS: [_hour_group(hour, one) for hour, one in sorted(hours.items())]}
+            return {
+                _STATS_BY_HOUR_DATASET: [
+                    _format_stats_of_hour(hour, one) for hour, one in sorted(hours.items())
+                ]
+            }
         raise ParameterError(
-            f"unsupported GraphQL query: raylite supports only {_QUERY_GROUPS} and {_HOURLY_GROUPS}"
+            f"unsupported GraphQL query: raylite supports only {_STATS_BY_SQL_DATASET} and {_STATS_BY_HOUR_DATASET}"
         )
 
 
@@ -120,21 +128,21 @@ def _sort_and_limit(groups: list[dict[str, Any]], query: str) -> list[dict[str, 
     return ordered[: int(most[1])] if most else ordered
 
 
-def _sql_group(database_id: str, text: str, totals: QueryTotals) -> dict[str, object]:
+def _format_stats_of_sql(database_id: str, text: str, totals: QueryTotals) -> dict[str, object]:
     sums = {name: getattr(totals, field) for name, field in _TOTALS_FIELD_BY_GRAPHQL_NAME.items()}
-    averages = {name: value / totals.runs for name, value in sums.items()}
+    averages = {name: value / totals.execution_count for name, value in sums.items()}
     return {
         "sum": sums,
         "avg": averages,
-        "count": totals.runs,
-        "dimensions": {"query": text, "databaseId": uuid_of(database_id)},
+        "count": totals.execution_count,
+        "dimensions": {"query": text, "databaseId": format_database_uuid(database_id)},
     }
 
 
-def _hour_group(hour: int, totals: QueryTotals) -> dict[str, object]:
+def _format_stats_of_hour(hour: int, totals: QueryTotals) -> dict[str, object]:
     sums = {
-        "readQueries": totals.runs - totals.writes,
-        "writeQueries": totals.writes,
+        "readQueries": totals.execution_count - totals.write_count,
+        "writeQueries": totals.write_count,
         "rowsRead": totals.rows_read,
         "rowsWritten": totals.rows_written,
     }

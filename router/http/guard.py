@@ -22,17 +22,17 @@ from raylite.router.http.envelope import EXPECTED_ERRORS, classify_error, error_
 from raylite.router.http.ports import Authorizer, authorize
 from raylite.router.http.reading import RejectedRequest, bearer_token, normalize_name_or_id, read_body
 
-Handler = Callable[[Request], Coroutine[Any, Any, Response]]
+RequestHandler = Callable[[Request], Coroutine[Any, Any, Response]]
 
 _NO_TOKEN_MESSAGE: Final = (
     "the request has no API token. Nothing was run. Send the header `Authorization: Bearer TOKEN`."
 )
-_ACCESS_DENIED: Final = (
+_ACCESS_DENIED_MESSAGE: Final = (
     "the API token is invalid, has expired, or does not permit this request. Nothing was run. "
     "Check the token with `raylite token list`."
 )
-_INTERRUPTED_OUTCOME: Final = "the request was interrupted and may or may not have taken effect"
-_STOPPED_OUTCOME: Final = "the operation was stopped and may or may not have taken effect"
+_INTERRUPTED_AUDIT_OUTCOME: Final = "the request was interrupted and may or may not have taken effect"
+_STOPPED_AUDIT_OUTCOME: Final = "the operation was stopped and may or may not have taken effect"
 _DENIED_STATUSES: Final = (401, 403)
 _MAX_AUDITED_NAME_CHARACTERS: Final = 100
 _MAX_AUDITED_OUTCOME_CHARACTERS: Final = 1000
@@ -43,22 +43,23 @@ class AccessRule(msgspec.Struct, frozen=True):
     """The access that an endpoint requires, and how its requests are audited.
 
     Attributes:
-        scope: The required scope. None if the endpoint calls `EndpointGuard.admit` itself, or needs no permission.
+        scope: The required scope. None if the endpoint calls `EndpointGuard.authorize_request` itself, or needs no
+            permission.
         audit_action: The action's name in the audit log, or "" if the endpoint is not audited.
         audit_denials_only: Whether the guard audits only denied requests, because the endpoint audits the
             others.
         max_body_bytes: The limit on the request body, or 0 if the endpoint reads the body itself.
-        needs_known_client: Whether the body is read only for a client that the authorizer knows. This is for
-            an endpoint that needs the body before it can call `EndpointGuard.admit`.
-        alternatives: Other scopes that also admit a request.
+        authenticate_before_body: Whether the body is read only for a client that the authorizer knows. This is for
+            an endpoint that needs the body before it can call `EndpointGuard.authorize_request`.
+        alternative_scopes: Other scopes that also admit a request.
     """
 
     scope: Scope | None
     audit_action: str = ""
     audit_denials_only: bool = False
     max_body_bytes: int = limits.HTTP_BODY_BYTES
-    needs_known_client: bool = False
-    alternatives: tuple[Scope, ...] = ()
+    authenticate_before_body: bool = False
+    alternative_scopes: tuple[Scope, ...] = ()
 
 
 class BufferedRequest(Request):
@@ -79,12 +80,12 @@ class EndpointGuard:
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
 
-    def route(self, rule: AccessRule) -> type[APIRoute]:
+    def make_route_class(self, rule: AccessRule) -> type[APIRoute]:
         """Return a FastAPI route class that enforces `rule`."""
-        respond = self._respond
+        respond = self._handle_and_audit
 
         class Guarded(APIRoute):
-            def get_route_handler(self) -> Handler:
+            def get_route_handler(self) -> RequestHandler:
                 handler = super().get_route_handler()
 
                 async def handle(request: Request) -> Response:
@@ -94,7 +95,9 @@ class EndpointGuard:
 
         return Guarded
 
-    async def admit(self, request: Request, scope: Scope, database: str, *alternatives: Scope) -> str:
+    async def authorize_request(
+        self, request: Request, scope: Scope, database: str, *alternatives: Scope
+    ) -> str:
         """Authorize a request, and return the name or id of the database that it must use from now on.
 
         Args:
@@ -111,16 +114,20 @@ class EndpointGuard:
             leave = await authorize(self._authorizer, token, sufficient, database)
             if leave is not None:
                 return leave.database
-        raise RejectedRequest(403, _ACCESS_DENIED) if token else RejectedRequest(401, _NO_TOKEN_MESSAGE)
+        raise (
+            RejectedRequest(403, _ACCESS_DENIED_MESSAGE) if token else RejectedRequest(401, _NO_TOKEN_MESSAGE)
+        )
 
-    async def who(self, request: Request) -> str:
+    async def client_name(self, request: Request) -> str:
         """Return the client's name for the audit log, or "" if its token is not known."""
         return await self._authorizer.who(bearer_token(request))
 
-    async def _respond(self, request: Request, rule: AccessRule, handler: Handler) -> Response:
-        outcome, is_denied = _INTERRUPTED_OUTCOME, False
+    async def _handle_and_audit(
+        self, request: Request, rule: AccessRule, handler: RequestHandler
+    ) -> Response:
+        outcome, is_denied = _INTERRUPTED_AUDIT_OUTCOME, False
         try:
-            response, outcome = await self._authorize_and_run(request, rule, handler), log.DONE
+            response, outcome = await self._authorize_and_run(request, rule, handler), log.AUDIT_OUTCOME_DONE
         except EXPECTED_ERRORS as error:
             outcome, is_denied = classify_error(error)[2], classify_error(error)[0] in _DENIED_STATUSES
             response = error_response(error)
@@ -130,15 +137,20 @@ class EndpointGuard:
             _LOGGER.exception("internal error while handling an HTTP request")
             outcome = f"internal error ({type(error).__name__})"
             reason = f"the gateway had an {outcome}, and its log has the traceback"
-            response = error_response(OutcomeUnknown(_audited_database(request) or "raylite", reason))
+            response = error_response(OutcomeUnknown(_database_name_for_audit(request) or "raylite", reason))
         finally:
             if rule.audit_action and (is_denied or not rule.audit_denials_only):
                 _write_audit_record(
-                    await self.who(request), rule.audit_action, _audited_database(request), outcome
+                    await self.client_name(request),
+                    rule.audit_action,
+                    _database_name_for_audit(request),
+                    outcome,
                 )
         return response
 
-    async def _authorize_and_run(self, request: Request, rule: AccessRule, handler: Handler) -> Response:
+    async def _authorize_and_run(
+        self, request: Request, rule: AccessRule, handler: RequestHandler
+    ) -> Response:
         """Authorize the request, and only then read its body and call the handler.
 
         The handler gets the database that was authorized, because another database may take its name while
@@ -146,14 +158,16 @@ class EndpointGuard:
         """
         if rule.scope is not None:
             named = request.path_params.get("database", "")
-            admitted = await self.admit(request, rule.scope, normalize_name_or_id(named), *rule.alternatives)
+            admitted = await self.authorize_request(
+                request, rule.scope, normalize_name_or_id(named), *rule.alternative_scopes
+            )
             if named:
                 request.state.database, request.path_params["database"] = named, admitted
-        if rule.needs_known_client:
+        if rule.authenticate_before_body:
             try:
-                await self.admit(request, Scope.READ, "")
+                await self.authorize_request(request, Scope.READ, "")
             except RejectedRequest:
-                if not await self.who(request):
+                if not await self.client_name(request):
                     raise
         if not rule.max_body_bytes:
             return await handler(request)
@@ -162,15 +176,15 @@ class EndpointGuard:
 
 
 @contextlib.contextmanager
-def audited(who: str, audit_action: str, database: str) -> Generator[None]:
+def audit_on_exit(who: str, audit_action: str, database: str) -> Generator[None]:
     """Write an audit record with the block's success or error when the block exits.
 
     Use this for an action that outlives its HTTP request, such as an import.
     """
-    outcome = _STOPPED_OUTCOME
+    outcome = _STOPPED_AUDIT_OUTCOME
     try:
         yield
-        outcome = log.DONE
+        outcome = log.AUDIT_OUTCOME_DONE
     except Error as error:
         outcome = str(error)
         raise
@@ -179,14 +193,14 @@ def audited(who: str, audit_action: str, database: str) -> Generator[None]:
 
 
 def _write_audit_record(who: str, audit_action: str, database: str, outcome: str) -> None:
-    log.audit(
+    log.write_audit_record(
         log.AuditRecord(
             who, audit_action, database, without_surrogates(outcome[:_MAX_AUDITED_OUTCOME_CHARACTERS])
         )
     )
 
 
-def _audited_database(request: Request) -> str:
+def _database_name_for_audit(request: Request) -> str:
     """Return the database name or id for the audit log, as the client wrote it.
 
     It comes from the URL, or from `request.state.database` if the endpoint reads the name from the body.

@@ -25,12 +25,12 @@ from raylite.policies.features.transfer import UNNAMED_FILE_LABEL
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.features.files.transfer.common import ImportedFile, ProgressCallback
-from raylite.router.http.endpoints import API_BASE_PATH, DATABASE, EndpointRegistry
+from raylite.router.http.endpoints import API_BASE_PATH, DATABASE_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import error_text
-from raylite.router.http.guard import AccessRule, EndpointGuard, audited
+from raylite.router.http.guard import AccessRule, EndpointGuard, audit_on_exit
 from raylite.router.http.models import Account, ImportBody, ImportState, Ingest, Init, Name, Poll, UploadPlace
-from raylite.router.http.ports import Management
+from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.reading import (
     RejectedRequest,
     external_base_url,
@@ -38,14 +38,14 @@ from raylite.router.http.reading import (
     regroup_into_blocks,
     stream_body,
 )
-from raylite.router.http.transfers import Spool, TransferJob, TransferTable
+from raylite.router.http.transfers import SpoolDirectory, TransferJob, TransferTable
 
 _AUDIT_ACTION: Final = "import"
-_FILES_PATH: Final = "/d1-uploads"
+_UPLOAD_URL_PATH: Final = "/d1-uploads"
 _UNKNOWN_IMPORT_ADVICE: Final = (
     "The file may have been applied. Check the database before you start a new import."
 )
-_BLOCK_BYTES: Final = 1 << 20
+_UPLOAD_WRITE_BLOCK_BYTES: Final = 1 << 20
 """The size of the blocks in which a thread writes an upload to its file."""
 
 
@@ -63,30 +63,30 @@ class Upload:
         etag: The MD5 that the uploaded file must have.
         is_receiving: Whether the file is being uploaded now.
         is_uploaded: Whether the whole file has arrived with the right MD5.
-        job: The job that applies the file, once it has started.
+        import_job: The job that applies the file, once it has started.
     """
 
-    def __init__(self, entry: DatabaseEntry, etag: str, path: Path, spool: Spool) -> None:
-        self.entry, self.etag, self.path, self._spool = entry, etag, path, spool
+    def __init__(self, entry: DatabaseEntry, etag: str, path: Path, spool: SpoolDirectory) -> None:
+        self.database_entry, self.etag, self.path, self._spool = entry, etag, path, spool
         self.is_receiving = self.is_uploaded = False
-        self.job: TransferJob[CompletedImport] | None = None
+        self.import_job: TransferJob[CompletedImport] | None = None
 
     @property
     def is_busy(self) -> bool:
         """Whether the file is being uploaded or applied."""
-        return self.is_receiving or (self.job is not None and not self.job.task.done())
+        return self.is_receiving or (self.import_job is not None and not self.import_job.task.done())
 
     @property
     def is_evictable(self) -> bool:
         """Whether the import has ended. It is then kept only so that a client can poll for its outcome."""
-        return self.job is not None and self.job.task.done()
+        return self.import_job is not None and self.import_job.task.done()
 
     @property
-    def keep_seconds(self) -> float:
+    def idle_ttl_seconds(self) -> float:
         """The seconds for which an idle import is kept, while it awaits its file, `ingest`, or a poll of its result."""
         return limits.HTTP_FILE_SECONDS
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         """Remove the file, unless a running upload or import uses it. That task then removes the file."""
         if not self.is_busy:
             self._spool.remove(self.path)
@@ -95,9 +95,9 @@ class Upload:
 class ImportRoutes:
     """The endpoints that upload, start and poll imports."""
 
-    def __init__(self, management: Management, guard: EndpointGuard, spool: Spool) -> None:
-        self._management, self._guard, self._spool = management, guard, spool
-        self._transfers: TransferTable[Upload] = TransferTable("import", _UNKNOWN_IMPORT_ADVICE)
+    def __init__(self, management: DatabaseManager, guard: EndpointGuard, spool: SpoolDirectory) -> None:
+        self._database_manager, self._guard, self._spool = management, guard, spool
+        self._uploads: TransferTable[Upload] = TransferTable("import", _UNKNOWN_IMPORT_ADVICE)
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the import endpoints."""
@@ -105,15 +105,15 @@ class ImportRoutes:
             AccessRule(Scope.ADMIN, _AUDIT_ACTION, audit_denials_only=True),
             Answered[ImportState | UploadPlace],
         )
-        endpoints.add("POST", f"{DATABASE}/import", self.import_database, rule, answers)
-        path, put = f"{_FILES_PATH}/{{key}}", AccessRule(None, max_body_bytes=0)
+        endpoints.add("POST", f"{DATABASE_PATH}/import", self.import_database, rule, answers)
+        path, put = f"{_UPLOAD_URL_PATH}/{{key}}", AccessRule(None, max_body_bytes=0)
         endpoints.add(
             "PUT", path, self.put_upload, put, signed=True, request_media_type="application/octet-stream"
         )
 
     def close(self) -> None:
         """Forget all imports, and remove the files that are not in use."""
-        self._transfers.clear()
+        self._uploads.clear()
 
     async def import_database(
         self, request: Request, account: Account, database: Name, body: ImportBody
@@ -124,10 +124,10 @@ class ImportRoutes:
         `poll` reports the progress. If the same file is already uploaded and waiting, `init` starts its import
         instead. Requires the `admin` scope.
         """
-        entry = await self._management.lookup(normalize_name_or_id(database))
+        entry = await self._database_manager.lookup(normalize_name_or_id(database))
         match body:
             case Poll():
-                return success_response(await self._poll(entry, body))
+                return success_response(await self._poll_import(entry, body))
             case Ingest():
                 key = body.filename
             case Init():
@@ -137,7 +137,9 @@ class ImportRoutes:
                         await self._create_upload(entry, body, external_base_url(request))
                     )
                 key = found
-        return success_response(await self._ingest(entry, key, body.etag, await self._guard.who(request)))
+        return success_response(
+            await self._start_import(entry, key, body.etag, await self._guard.client_name(request))
+        )
 
     async def put_upload(self, request: Request, key: str) -> Response:
         """Upload the file for an import.
@@ -145,8 +147,8 @@ class ImportRoutes:
         Send the file as the request body to the `upload_url` that `init` returned. The URL requires no token.
         The response has the file's MD5 in the `ETag` header.
         """
-        upload = self._transfers.get(key)
-        if upload.is_receiving or upload.job is not None:
+        upload = self._uploads.get(key)
+        if upload.is_receiving or upload.import_job is not None:
             raise RejectedRequest(
                 400,
                 "the file cannot be uploaded, because another upload of it is in flight or its import has started.",
@@ -158,62 +160,64 @@ class ImportRoutes:
         finally:
             try:
                 if not upload.is_uploaded:
-                    await threads.run(lambda: upload.path.unlink(missing_ok=True))
+                    await threads.run_in_thread(lambda: upload.path.unlink(missing_ok=True))
             finally:
                 upload.is_receiving = False
-        self._transfers.touch(key)
+        self._uploads.touch(key)
         return Response(headers={"etag": f'"{upload.etag}"'})
 
     async def _create_upload(self, entry: DatabaseEntry, body: Init, base: str) -> dict[str, str]:
         path = await self._spool.new_path()
-        key = self._transfers.add(lambda: Upload(entry, body.etag.lower(), path, self._spool))
-        return {"filename": key, "upload_url": f"{base.rstrip('/')}{API_BASE_PATH}{_FILES_PATH}/{key}"}
+        key = self._uploads.add(lambda: Upload(entry, body.etag.lower(), path, self._spool))
+        return {"filename": key, "upload_url": f"{base.rstrip('/')}{API_BASE_PATH}{_UPLOAD_URL_PATH}/{key}"}
 
     def _find_waiting_upload(self, entry: DatabaseEntry, etag: str) -> str | None:
         """Return the key of an uploaded file with this database and etag whose import has not started, or None."""
 
         def is_waiting(one: Upload) -> bool:
-            same = (one.entry.database_id, one.etag) == (entry.database_id, etag.lower())
-            return same and one.is_uploaded and one.job is None
+            same = (one.database_entry.database_id, one.etag) == (entry.database_id, etag.lower())
+            return same and one.is_uploaded and one.import_job is None
 
-        return self._transfers.find(is_waiting)
+        return self._uploads.find(is_waiting)
 
-    async def _ingest(self, entry: DatabaseEntry, key: str, etag: str, who: str) -> dict[str, object]:
+    async def _start_import(self, entry: DatabaseEntry, key: str, etag: str, who: str) -> dict[str, object]:
         """Start the import and return its state. A repeated request does not start it again."""
-        database = await self._management.open(entry.database_id)
-        upload = self._get_for_database(entry, key)
+        database = await self._database_manager.open(entry.database_id)
+        upload = self._get_upload_of_database(entry, key)
         if upload.etag != etag.lower():
             raise RejectedRequest(
                 400, "the etag differs from the etag of the `init` request. Nothing was applied."
             )
         # Do not await until the job is set. Otherwise a new upload could replace the file in between.
-        if upload.job is None:
+        if upload.import_job is None:
             if not upload.is_uploaded:
                 raise RejectedRequest(
                     400,
                     "the file has not been uploaded. Nothing was applied. Upload it to `upload_url` first.",
                 )
-            upload.job = self._spool.start_job(lambda watch: _apply_upload(database, upload, who, watch))
-        return await self._import_state(upload, upload.job, key)
+            upload.import_job = self._spool.start_job(
+                lambda watch: _apply_upload(database, upload, who, watch)
+            )
+        return await self._wait_for_import_state(upload, upload.import_job, key)
 
-    async def _poll(self, entry: DatabaseEntry, body: Poll) -> dict[str, object]:
-        upload = self._get_for_database(entry, body.current_bookmark)
-        if upload.job is None:
+    async def _poll_import(self, entry: DatabaseEntry, body: Poll) -> dict[str, object]:
+        upload = self._get_upload_of_database(entry, body.current_bookmark)
+        if upload.import_job is None:
             raise RejectedRequest(400, "the import has not started. Send the `ingest` action before `poll`.")
-        return await self._import_state(upload, upload.job, body.current_bookmark)
+        return await self._wait_for_import_state(upload, upload.import_job, body.current_bookmark)
 
-    async def _import_state(
+    async def _wait_for_import_state(
         self, upload: Upload, job: TransferJob[CompletedImport], key: str
     ) -> dict[str, object]:
         await job.wait()
-        self._transfers.touch(key)
+        self._uploads.touch(key)
         error_message = None if job.error is None else error_text(job.error)
         state: dict[str, object] = {
             "success": True,
             "type": "import",
             "status": job.status,
             "at_bookmark": key,
-            "messages": job.messages(),
+            "messages": job.take_progress_messages(),
             "errors": [] if error_message is None else [error_message],
             "error": error_message,
         }
@@ -221,9 +225,9 @@ class ImportRoutes:
             state["result"] = _format_import_result(job.task.result())
         return state
 
-    def _get_for_database(self, entry: DatabaseEntry, key: str) -> Upload:
-        found = self._transfers.get(key)
-        if found.entry.database_id != entry.database_id:
+    def _get_upload_of_database(self, entry: DatabaseEntry, key: str) -> Upload:
+        found = self._uploads.get(key)
+        if found.database_entry.database_id != entry.database_id:
             raise RejectedRequest(404, "the import belongs to another database.")
         return found
 
@@ -237,20 +241,22 @@ async def _receive_upload(request: Request, upload: Upload) -> None:
         file.write(block)
 
     with translate_file_errors(upload.path):
-        file = await threads.run(lambda: upload.path.open("wb"), discard=lambda opened: opened.close())
+        file = await threads.run_in_thread(
+            lambda: upload.path.open("wb"), discard=lambda opened: opened.close()
+        )
         try:
             async with asyncio.timeout(limits.HTTP_FILE_SECONDS):
                 async for block in regroup_into_blocks(
-                    stream_body(request, limits.HTTP_UPLOAD_BYTES), _BLOCK_BYTES
+                    stream_body(request, limits.HTTP_UPLOAD_BYTES), _UPLOAD_WRITE_BLOCK_BYTES
                 ):
-                    await threads.run(write, block)
+                    await threads.run_in_thread(write, block)
         except TimeoutError:
             raise RejectedRequest(
                 408,
                 f"the upload did not finish within {limits.HTTP_FILE_SECONDS:g} s. Upload the file again.",
             ) from None
         finally:
-            await threads.run(file.close)
+            await threads.run_in_thread(file.close)
     if digest.hexdigest() != upload.etag:
         raise RejectedRequest(
             400,
@@ -265,7 +271,7 @@ async def _apply_upload(
     """Have the primary apply the uploaded file, and then remove the file."""
     began = time.perf_counter()
     try:
-        with audited(who, _AUDIT_ACTION, upload.entry.name):
+        with audit_on_exit(who, _AUDIT_ACTION, upload.database_entry.name):
             found = await database.import_file(upload.path, name=UNNAMED_FILE_LABEL, progress=watch)
     finally:
         await asyncio.to_thread(upload.path.unlink, missing_ok=True)

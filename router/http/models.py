@@ -11,7 +11,7 @@ from fastapi import Path
 from pydantic import BaseModel, FailFast, Field
 
 from raylite.policies import limits
-from raylite.policies.names import REGION_CHARACTERS
+from raylite.policies.names import MAX_REGION_NAME_CHARACTERS
 
 Account = Annotated[str, Path(description="Any value. raylite has no accounts and ignores this parameter.")]
 Name = Annotated[str, Path(description="The name or UUID of the database.")]
@@ -95,7 +95,7 @@ class NewDatabase(BaseModel):
     """
 
     name: str
-    primary_location_hint: Annotated[str, Field(max_length=REGION_CHARACTERS)] | None = None
+    primary_location_hint: Annotated[str, Field(max_length=MAX_REGION_NAME_CHARACTERS)] | None = None
     jurisdiction: str | None = None
     read_replication: ReadReplication | None = None
 

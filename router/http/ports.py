@@ -12,22 +12,22 @@ from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.query.router import Router
 
-__all__ = ["AnyoneMay", "Authorizer", "Databases", "Management", "Scope", "Target"]
+__all__ = ["AllowAllAuthorizer", "Authorizer", "DatabaseFinder", "DatabaseManager", "Scope", "TargetDatabase"]
 
 _LOGGER: Final = logging.getLogger(__name__)
 
 
-class Target(msgspec.Struct, frozen=True):
+class TargetDatabase(msgspec.Struct, frozen=True):
     """The database that a request addresses. Its router belongs to the application's event loop."""
 
     router: Router
     database_id: str
 
 
-class Databases(Protocol):
+class DatabaseFinder(Protocol):
     """Finds the database that a query addresses."""
 
-    async def find(self, name: str) -> Target:
+    async def find(self, name: str) -> TargetDatabase:
         """Return the database with this name or id.
 
         Raises `DatabaseNotFound`, `InvalidName` or an `Unavailable`.
@@ -110,7 +110,7 @@ async def authorize_query(authorizer: Authorizer, token: str, database: str) -> 
     return await authorize(authorizer, token, Scope.READ, database), False
 
 
-class Management(Protocol):
+class DatabaseManager(Protocol):
     """Creates, lists, changes and deletes databases.
 
     An existing database can be given by its name or its id.
@@ -123,7 +123,7 @@ class Management(Protocol):
         """
         ...
 
-    async def page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
+    async def list_page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
         """Return one page of the databases whose names match a pattern, sorted by name.
 
         Raises an `Unavailable`.
@@ -144,7 +144,7 @@ class Management(Protocol):
         """
         ...
 
-    async def replicate(self, name: str, replication: str) -> DatabaseEntry:
+    async def set_replication(self, name: str, replication: str) -> DatabaseEntry:
         """Change a database's read replication. Raises the errors of `lookup`, or `OutcomeUnknown`."""
         ...
 
@@ -160,7 +160,7 @@ class Management(Protocol):
         ...
 
 
-class AnyoneMay:
+class AllowAllAuthorizer:
     """An `Authorizer` that permits every request.
 
     It is for tests, and for `raylite serve --insecure` on loopback.

@@ -12,12 +12,12 @@ from starlette.responses import Response
 
 from raylite.policies.errors import Error, NotAllowed
 from raylite.policies.tokens import Scope
-from raylite.router.http.endpoints import DATABASE, EndpointRegistry
+from raylite.router.http.endpoints import DATABASE_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, error_response, success_response
 from raylite.router.http.error_text import RefusedQuery, query_error_text
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import Account, Batch, Name, QueryResult, RawResult, Sql
-from raylite.router.http.ports import Authorizer, Databases, authorize_query
+from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query
 from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     bearer_token,
@@ -26,16 +26,16 @@ from raylite.router.http.reading import (
     run_off_loop_if_large,
 )
 from raylite.router.http.request_session import (
-    ROWS_AND_COLUMNS,
+    ROWS_AND_COLUMNS_FORMAT,
     RequestSession,
     estimate_response_bytes,
     format_results,
 )
-from raylite.router.http.requests import SqlEntry, StatementGroup, split_entries
+from raylite.router.http.requests import SqlWithParams, StatementGroup, split_into_statement_groups
 
 BOOKMARK_HEADER: Final = "x-d1-bookmark"
 
-Session = Annotated[
+SessionBookmarkHeader = Annotated[
     str | None,
     Header(
         alias=BOOKMARK_HEADER,
@@ -49,37 +49,47 @@ Session = Annotated[
 class QueryRoutes:
     """The `query` and `raw` endpoints."""
 
-    def __init__(self, databases: Databases, authorizer: Authorizer, stats: QueryStats) -> None:
-        self._databases, self._authorizer, self._stats = databases, authorizer, stats
+    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats) -> None:
+        self._databases, self._authorizer, self._query_stats = databases, authorizer, stats
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `query` and `raw` endpoints."""
         # READ admits read-only statements. A custom authorizer may grant WRITE without READ.
-        rule = AccessRule(Scope.READ, alternatives=(Scope.WRITE,))
-        endpoints.add("POST", f"{DATABASE}/query", self.query, rule, Answered[list[QueryResult]])
-        endpoints.add("POST", f"{DATABASE}/raw", self.raw, rule, Answered[list[RawResult]])
+        rule = AccessRule(Scope.READ, alternative_scopes=(Scope.WRITE,))
+        endpoints.add("POST", f"{DATABASE_PATH}/query", self.query, rule, Answered[list[QueryResult]])
+        endpoints.add("POST", f"{DATABASE_PATH}/raw", self.raw, rule, Answered[list[RawResult]])
 
     async def query(
-        self, request: Request, account: Account, database: Name, body: Sql | Batch, session: Session = None
+        self,
+        request: Request,
+        account: Account,
+        database: Name,
+        body: Sql | Batch,
+        session: SessionBookmarkHeader = None,
     ) -> Response:
         """Run SQL and return each row as an object.
 
         All statements run in one transaction, and the response has one result for each statement.
         Reads require the `read` scope, and writes require the `write` scope.
         """
-        return await self._run(request, database, body, session, "")
+        return await self._run_statements(request, database, body, session, "")
 
     async def raw(
-        self, request: Request, account: Account, database: Name, body: Sql | Batch, session: Session = None
+        self,
+        request: Request,
+        account: Account,
+        database: Name,
+        body: Sql | Batch,
+        session: SessionBookmarkHeader = None,
     ) -> Response:
         """Run SQL and return each row as an array.
 
         All statements run in one transaction, and the response has one result for each statement.
         Reads require the `read` scope, and writes require the `write` scope.
         """
-        return await self._run(request, database, body, session, ROWS_AND_COLUMNS)
+        return await self._run_statements(request, database, body, session, ROWS_AND_COLUMNS_FORMAT)
 
-    async def _run(
+    async def _run_statements(
         self, request: Request, database: str, body: Sql | Batch, session: str | None, results_format: str
     ) -> Response:
         _, may_write = await authorize_query(
@@ -88,7 +98,7 @@ class QueryRoutes:
         target = await self._databases.find(normalize_name_or_id(database))
         sent = body.batch if isinstance(body, Batch) else [body]
         groups = await run_off_loop_if_large(
-            partial(_one_group_per_statement, sent), sum(len(one.sql) for one in sent)
+            partial(_split_into_single_statements, sent), sum(len(one.sql) for one in sent)
         )
         request_session = RequestSession(target, session, may_write=may_write)
         try:
@@ -98,7 +108,7 @@ class QueryRoutes:
         except Error as error:
             return error_response(error, _bookmark_headers(request_session))
         statements = [one.statements[0] for one in groups]
-        self._stats.add(target.database_id, statements, asked.answer.results)
+        self._query_stats.add(target.database_id, statements, asked.answer.results)
         headers = _bookmark_headers(request_session)
         return await run_off_loop_if_large(
             lambda: success_response(format_results(asked, groups, results_format), headers),
@@ -106,12 +116,12 @@ class QueryRoutes:
         )
 
 
-def _one_group_per_statement(sent: Sequence[Sql]) -> list[StatementGroup]:
+def _split_into_single_statements(sent: Sequence[Sql]) -> list[StatementGroup]:
     """Split the request's SQL into a `StatementGroup` for each statement, so that each gets its own result.
 
     Raises `RefusedQuery`.
     """
-    groups = split_entries([SqlEntry(one.sql, one.params) for one in sent])
+    groups = split_into_statement_groups([SqlWithParams(one.sql, one.params) for one in sent])
     return [StatementGroup((statement,)) for group in groups for statement in group.statements]
 
 

@@ -20,10 +20,10 @@ HOUR_SECONDS: Final = 3600
 
 
 class QueryTotals(msgspec.Struct, frozen=True):
-    """Statistics summed over the executions of a statement. `writes` counts those that changed the database."""
+    """Statistics summed over the executions of a statement. `write_count` counts those that changed the database."""
 
-    runs: int = 0
-    writes: int = 0
+    execution_count: int = 0
+    write_count: int = 0
     duration_ms: float = 0.0
     rows_read: int = 0
     rows_written: int = 0
@@ -34,7 +34,7 @@ class QueryTotals(msgspec.Struct, frozen=True):
         return QueryTotals(*[mine + theirs for mine, theirs in pairs])
 
 
-StatsKey = tuple[str, int, str]
+QueryStatsKey = tuple[str, int, str]
 """The key of the query statistics: a database id, the start of an hour as Unix time, and the SQL."""
 
 
@@ -43,15 +43,15 @@ class QueryStats:
 
     def __init__(self, now: Callable[[], float] = time.time) -> None:
         self._now = now
-        self._totals: OrderedDict[StatsKey, QueryTotals] = OrderedDict()
+        self._totals: OrderedDict[QueryStatsKey, QueryTotals] = OrderedDict()
 
     def add(self, database_id: str, statements: Iterable[Statement], results: Sequence[Rows]) -> None:
         """Record statements that have just run, with their results."""
         hour = int(self._now()) // HOUR_SECONDS * HOUR_SECONDS
         for statement, rows in zip(statements, results, strict=True):
             key = (database_id, hour, statement.sql[: limits.CACHED_SQL_CHARACTERS])
-            self._totals[key] = self._totals.pop(key, QueryTotals()) + _totals_of_run(rows)
-            if len(self._totals) > limits.HTTP_STATS_ENTRIES:
+            self._totals[key] = self._totals.pop(key, QueryTotals()) + _totals_of_one_execution(rows)
+            if len(self._totals) > limits.MAX_GATEWAY_STATS_ENTRIES:
                 self._totals.popitem(last=False)
 
     def totals_by_sql(
@@ -78,13 +78,13 @@ class QueryStats:
 
     def _totals_in_range(
         self, database_id: str, start_time: float, end_time: float
-    ) -> Iterable[tuple[StatsKey, QueryTotals]]:
+    ) -> Iterable[tuple[QueryStatsKey, QueryTotals]]:
         for key, one in self._totals.items():
             if database_id in ("", key[0]) and start_time - HOUR_SECONDS < key[1] <= end_time:
                 yield key, one
 
 
-def _totals_of_run(rows: Rows) -> QueryTotals:
+def _totals_of_one_execution(rows: Rows) -> QueryTotals:
     meta = rows.meta
     wrote = meta.changed_db or bool(meta.rows_written)
     return QueryTotals(

@@ -17,10 +17,10 @@ from starlette.types import Scope
 
 from raylite.policies import limits
 from raylite.policies.errors import InvalidName, ParameterError
-from raylite.policies.names import database_name
+from raylite.policies.names import checked_database_name
 
 T = TypeVar("T")
-_THREAD_THRESHOLD_BYTES: Final = 256 << 10
+_RUN_IN_THREAD_THRESHOLD_BYTES: Final = 256 << 10
 
 
 class RejectedRequest(Exception):
@@ -40,7 +40,7 @@ def bearer_token(request: Request) -> str:
     return token.strip() if kind.lower() == "bearer" else ""
 
 
-def client_key(scope: Scope) -> str:
+def client_identity(scope: Scope) -> str:
     """Return what identifies a client for the gateway's limits: its Authorization header, or else its address."""
     client = scope.get("client")
     kind, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
@@ -82,7 +82,7 @@ async def run_off_loop_if_large(job: Callable[[], T], size: int) -> T:
 
     If `size` is large, use a thread, so that other requests can proceed.
     """
-    return await asyncio.to_thread(job) if size > _THREAD_THRESHOLD_BYTES else job()
+    return await asyncio.to_thread(job) if size > _RUN_IN_THREAD_THRESHOLD_BYTES else job()
 
 
 async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, T]) -> T:
@@ -120,7 +120,7 @@ async def stream_body(request: Request, max_body_bytes: int) -> AsyncGenerator[b
     """
     stream, size = request.stream(), 0
     while True:
-        part = await _next_part(stream)
+        part = await _read_next_body_part(stream)
         if part is None:
             return
         size += len(part)
@@ -141,7 +141,7 @@ async def regroup_into_blocks(parts: AsyncGenerator[bytes], size: int) -> AsyncG
         yield bytes(block)
 
 
-async def _next_part(stream: AsyncGenerator[bytes]) -> bytes | None:
+async def _read_next_body_part(stream: AsyncGenerator[bytes]) -> bytes | None:
     try:
         async with asyncio.timeout(limits.HTTP_BODY_SECONDS):
             return await anext(stream, None)
@@ -172,12 +172,12 @@ def _body_timeout_error() -> RejectedRequest:
 
 _UUID_PATTERN: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _DATABASE_ID_PATTERN: Final = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)
-_UUID_OFFSETS: Final = (0, 8, 12, 16, 20, 32)
+_UUID_GROUP_OFFSETS: Final = (0, 8, 12, 16, 20, 32)
 
 
-def uuid_of(database_id: str) -> str:
+def format_database_uuid(database_id: str) -> str:
     """Format a database id as a UUID, as Cloudflare's routes show it."""
-    return "-".join(database_id[begin:end] for begin, end in pairwise(_UUID_OFFSETS))
+    return "-".join(database_id[begin:end] for begin, end in pairwise(_UUID_GROUP_OFFSETS))
 
 
 def normalize_name_or_id(text: str) -> str:
@@ -188,7 +188,7 @@ def normalize_name_or_id(text: str) -> str:
     return text.replace("-", "").lower() if _is_database_id(text) else text
 
 
-def new_name(text: str) -> str:
+def checked_new_database_name(text: str) -> str:
     """Validate and return the name of a new database.
 
     Raises `ParameterError`, also if the name looks like an id.
@@ -198,7 +198,7 @@ def new_name(text: str) -> str:
             f"{text!r} is not a valid database name, because it has the form of a database id"
         )
     try:
-        return database_name(text)
+        return checked_database_name(text)
     except InvalidName as error:
         raise ParameterError(error.summary) from error
 

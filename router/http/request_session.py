@@ -12,7 +12,7 @@ from raylite.policies.query import Answer, Dialect, Mode, Rows, Statement, Value
 from raylite.policies.session import FIRST_PRIMARY, PRIMARY_ONLY_STATE, SessionState, begin
 from raylite.router.execution.results import TimedAnswer
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.http.ports import Target
+from raylite.router.http.ports import TargetDatabase
 from raylite.router.http.requests import StatementGroup
 
 
@@ -28,7 +28,7 @@ class RequestSession:
         BookmarkError: The constraint is invalid.
     """
 
-    def __init__(self, target: Target, constraint: str | None, *, may_write: bool = True) -> None:
+    def __init__(self, target: TargetDatabase, constraint: str | None, *, may_write: bool = True) -> None:
         self._has_session = constraint is not None
         self._asker = open_session(target, constraint, Dialect.D1, may_write=may_write)
 
@@ -41,7 +41,7 @@ class RequestSession:
         mode = (
             Mode.RUN if len(statements) == 1 and not _may_have_or_fail_clause(statements[0]) else Mode.BATCH
         )
-        return await self._asker.ask(mode, statements, None)
+        return await self._asker.run_query(mode, statements, None)
 
     @property
     def bookmark(self) -> str:
@@ -52,15 +52,15 @@ class RequestSession:
         """
         if not self._has_session:
             return ""
-        return FIRST_PRIMARY if self._asker.doubts else self._asker.state.text
+        return FIRST_PRIMARY if self._asker.doubts else self._asker.snapshot_state.text
 
 
 def open_session(
-    target: Target, constraint: str | None, dialect: Dialect, *, may_write: bool
+    target: TargetDatabase, constraint: str | None, dialect: Dialect, *, may_write: bool
 ) -> SessionAsker:
     """Return the session of one request. See `RequestSession` for the arguments and errors."""
     seconds = min(limits.D1_REQUEST_SECONDS, target.router.config.max_query_seconds)
-    state = _initial_state(constraint)
+    state = _initial_session_state(constraint)
     return SessionAsker(target.router, target.database_id, seconds, state, dialect, only_reads=not may_write)
 
 
@@ -72,16 +72,16 @@ def _may_have_or_fail_clause(statement: Statement) -> bool:
     return "FAIL" in statement.sql.upper()
 
 
-def _initial_state(constraint: str | None) -> SessionState:
+def _initial_session_state(constraint: str | None) -> SessionState:
     if constraint is None:
         return PRIMARY_ONLY_STATE
     return begin(constraint.strip()) if constraint.strip() else begin()
 
 
-ROWS_AND_COLUMNS: Final = "ROWS_AND_COLUMNS"
+ROWS_AND_COLUMNS_FORMAT: Final = "ROWS_AND_COLUMNS"
 
 JsonValue = None | int | float | str | list[int] | msgspec.Raw
-_BYTES_AS_JSON: Final = [b"%d," % one for one in range(256)]
+_JSON_TEXT_BY_BYTE_VALUE: Final = [b"%d," % one for one in range(256)]
 _BLOB_CHUNK_BYTES: Final = 64 << 10
 _LARGE_RESULT_BYTES: Final = 80_000
 
@@ -126,13 +126,13 @@ def failure_body(text: str) -> dict[str, object]:
 
 
 def _format_rows(rows: Rows, results_format: str) -> object:
-    cells = [[json_value(one) for one in row] for row in rows.rows]
-    if results_format == ROWS_AND_COLUMNS:
+    cells = [[to_json_value(one) for one in row] for row in rows.rows]
+    if results_format == ROWS_AND_COLUMNS_FORMAT:
         return {"columns": rows.columns, "rows": cells}
     return [dict(zip(rows.columns, row, strict=True)) for row in cells]
 
 
-def json_value(value: Value) -> JsonValue:
+def to_json_value(value: Value) -> JsonValue:
     """Return a SQLite value in its JSON form, in which a blob is an array of numbers.
 
     A long blob is encoded here, because a Python list would need eight times its size in memory.
@@ -143,7 +143,7 @@ def json_value(value: Value) -> JsonValue:
         return list(value)
     text = bytearray(b"[")
     for at in range(0, len(value), _BLOB_CHUNK_BYTES):
-        text += b"".join([_BYTES_AS_JSON[one] for one in value[at : at + _BLOB_CHUNK_BYTES]])
+        text += b"".join([_JSON_TEXT_BY_BYTE_VALUE[one] for one in value[at : at + _BLOB_CHUNK_BYTES]])
     text[-1:] = b"]"
     return msgspec.Raw(text)
 

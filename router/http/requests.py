@@ -16,18 +16,18 @@ from raylite.actors.sqlite.authorizer import is_vacuum
 from raylite.policies import limits
 from raylite.policies.query import Statement, Value
 from raylite.policies.sql.splitting import statements
-from raylite.policies.sql.tokens import trimmed
+from raylite.policies.sql.tokens import strip_trailing_comments
 from raylite.router.http.error_text import (
     NO_STATEMENT_MESSAGE,
-    NO_VACUUM_MESSAGE,
     STATEMENT_TOO_LONG_MESSAGE,
+    VACUUM_NOT_ALLOWED_MESSAGE,
     VALUE_TOO_BIG_MESSAGE,
     WRONG_PARAMETER_COUNT_MESSAGE,
     RefusedQuery,
 )
 
 _BYTE_RANGE: Final = range(256)
-_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+_SURROGATE_PATTERN: Final = re.compile("[\ud800-\udfff]")
 _HIGH_SURROGATE_ESCAPE: Final = rb"\\u[dD][89abAB][0-9a-fA-F]{2}"
 _LOW_SURROGATE_ESCAPE: Final = rb"\\u[dD][c-fC-F][0-9a-fA-F]{2}"
 _LONE_SURROGATE_ESCAPE: Final = re.compile(
@@ -44,7 +44,7 @@ _BAD_PARAMETER_MESSAGE: Final = (
 )
 
 
-class SqlEntry(msgspec.Struct):
+class SqlWithParams(msgspec.Struct):
     """One SQL string with its parameters, as a Worker's D1 binding sends it."""
 
     sql: str
@@ -52,7 +52,7 @@ class SqlEntry(msgspec.Struct):
 
 
 class StatementGroup(msgspec.Struct, frozen=True):
-    """The statements of one `SqlEntry`.
+    """The statements of one `SqlWithParams`.
 
     The last one gets the entry's parameters, and its rows are the result.
     """
@@ -60,7 +60,7 @@ class StatementGroup(msgspec.Struct, frozen=True):
     statements: tuple[Statement, ...]
 
 
-_DECODER: Final = msgspec.json.Decoder(SqlEntry | list[SqlEntry])
+_REQUEST_BODY_DECODER: Final = msgspec.json.Decoder(SqlWithParams | list[SqlWithParams])
 
 
 def decode_request(body: bytes) -> tuple[list[StatementGroup], bool]:
@@ -70,15 +70,17 @@ def decode_request(body: bytes) -> tuple[list[StatementGroup], bool]:
     """
     try:
         with pause_gc():
-            sent_json: SqlEntry | list[SqlEntry] = _DECODER.decode(_without_lone_surrogates(body))
+            sent_json: SqlWithParams | list[SqlWithParams] = _REQUEST_BODY_DECODER.decode(
+                _without_lone_surrogates(body)
+            )
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RefusedQuery(
             f"invalid request body: {error}. Nothing was run. "
             'Send a JSON object with "sql" and optional "params", or an array of such objects.'
         ) from error
-    if isinstance(sent_json, SqlEntry):
-        return split_entries([sent_json]), False
-    return split_entries(sent_json), True
+    if isinstance(sent_json, SqlWithParams):
+        return split_into_statement_groups([sent_json]), False
+    return split_into_statement_groups(sent_json), True
 
 
 _gc_lock: Final = threading.Lock()
@@ -104,7 +106,7 @@ def pause_gc() -> Generator[None]:
                 gc.enable()
 
 
-def split_entries(sent: Iterable[SqlEntry]) -> list[StatementGroup]:
+def split_into_statement_groups(sent: Iterable[SqlWithParams]) -> list[StatementGroup]:
     """Split each entry into its statements, and bind its parameters. Raises `RefusedQuery`.
 
     As in D1, an entry with only comments and whitespace gets no group, and a request with only such entries
@@ -114,7 +116,7 @@ def split_entries(sent: Iterable[SqlEntry]) -> list[StatementGroup]:
     if len(entries) > remaining:
         raise RefusedQuery(_TOO_MANY_STATEMENTS_MESSAGE)
     for entry in entries:
-        group = _split_entry(entry, remaining)
+        group = _split_into_statements(entry, remaining)
         if group is not None:
             groups.append(group)
             remaining -= len(group.statements)
@@ -123,7 +125,7 @@ def split_entries(sent: Iterable[SqlEntry]) -> list[StatementGroup]:
     return groups
 
 
-def _split_entry(entry: SqlEntry, max_statements: int) -> StatementGroup | None:
+def _split_into_statements(entry: SqlWithParams, max_statements: int) -> StatementGroup | None:
     sql = _replace_lone_surrogates(entry.sql)
     if len(sql.encode()) > limits.SQL_BYTES:  # check before splitting, which costs time for each statement
         raise RefusedQuery(STATEMENT_TOO_LONG_MESSAGE)
@@ -132,14 +134,14 @@ def _split_entry(entry: SqlEntry, max_statements: int) -> StatementGroup | None:
     split = list(islice(statements(sql), max_statements + 1))
     if len(split) > max_statements:
         raise RefusedQuery(_TOO_MANY_STATEMENTS_MESSAGE)
-    first, *rest = map(trimmed, split or [""])
+    first, *rest = map(strip_trailing_comments, split or [""])
     if not first:
         return None
     sqls = [first, *[one.lstrip() for one in rest]]
     if any(len(one.encode()) > limits.D1_SQL_BYTES for one in sqls):
         raise RefusedQuery(STATEMENT_TOO_LONG_MESSAGE)
     if any(map(is_vacuum, sqls)):
-        raise RefusedQuery(NO_VACUUM_MESSAGE)
+        raise RefusedQuery(VACUUM_NOT_ALLOWED_MESSAGE)
     params = entry.params or []
     last = Statement(sqls[-1], tuple([_to_sqlite_value(one) for one in params]))
     return StatementGroup((*[Statement(one) for one in sqls[:-1]], last))
@@ -159,7 +161,7 @@ def _to_sqlite_value(value: object) -> Value:
             return _to_real(value)
         case str():
             text = _replace_lone_surrogates(value)
-            return _checked_size(text, len(text.encode()))
+            return _checked_value_size(text, len(text.encode()))
         case _:
             return _to_blob(value)
 
@@ -170,7 +172,7 @@ def _to_blob(value: object) -> Value:
     numbers = [one for one in value if type(one) is int and one in _BYTE_RANGE]
     if len(numbers) != len(value):
         raise RefusedQuery(_BAD_PARAMETER_MESSAGE)
-    return _checked_size(bytes(numbers), len(value))
+    return _checked_value_size(bytes(numbers), len(value))
 
 
 def _to_real(value: float) -> float:
@@ -182,7 +184,7 @@ def _to_real(value: float) -> float:
 
 def _replace_lone_surrogates(text: str) -> str:
     """Replace each lone surrogate with U+FFFD. JavaScript makes one when it cuts a string inside an emoji."""
-    return text if text.isascii() else _SURROGATE.sub("\ufffd", text)
+    return text if text.isascii() else _SURROGATE_PATTERN.sub("\ufffd", text)
 
 
 def _without_lone_surrogates(body: bytes) -> bytes:
@@ -193,7 +195,7 @@ def _without_lone_surrogates(body: bytes) -> bytes:
     return _LONE_SURROGATE_ESCAPE.sub(rb"\\ufffd", body.replace(rb"\\", rb"\u005c"))
 
 
-def _checked_size(value: str | bytes, size: int) -> str | bytes:
+def _checked_value_size(value: str | bytes, size: int) -> str | bytes:
     if size > limits.D1_VALUE_BYTES:
         raise RefusedQuery(VALUE_TOO_BIG_MESSAGE)
     return value

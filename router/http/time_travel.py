@@ -11,15 +11,15 @@ from raylite.policies.errors import OutcomeUnknown, ParameterError, Unreachable
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.moments import describe, parse_bookmark_or_none, time_us
-from raylite.router.http.endpoints import DATABASE, EndpointRegistry
+from raylite.router.client.moments import describe_point_in_time, parse_bookmark_or_none, time_us
+from raylite.router.http.endpoints import DATABASE_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import Account, Moment, Name, Restored
-from raylite.router.http.ports import Management
+from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.reading import normalize_name_or_id
 
-Timestamp = Annotated[str, Query(description="An ISO 8601 time, such as 2026-01-31T12:00:00Z.")]
+TimestampParameter = Annotated[str, Query(description="An ISO 8601 time, such as 2026-01-31T12:00:00Z.")]
 BookmarkParameter = Annotated[
     str, Query(alias="bookmark", description="The bookmark to restore the database to.")
 ]
@@ -28,34 +28,42 @@ BookmarkParameter = Annotated[
 class TimeTravelRoutes:
     """The `time_travel/bookmark` and `time_travel/restore` endpoints."""
 
-    def __init__(self, management: Management) -> None:
-        self._management = management
+    def __init__(self, management: DatabaseManager) -> None:
+        self._database_manager = management
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the Time Travel endpoints."""
         endpoints.add(
             "GET",
-            f"{DATABASE}/time_travel/bookmark",
+            f"{DATABASE_PATH}/time_travel/bookmark",
             self.get_bookmark,
             AccessRule(Scope.READ),
             Answered[Moment],
         )
         restoring = AccessRule(Scope.ADMIN, "restore")
-        endpoints.add("POST", f"{DATABASE}/time_travel/restore", self.restore, restoring, Answered[Restored])
+        endpoints.add(
+            "POST", f"{DATABASE_PATH}/time_travel/restore", self.restore, restoring, Answered[Restored]
+        )
 
-    async def get_bookmark(self, account: Account, database: Name, timestamp: Timestamp = "") -> Response:
+    async def get_bookmark(
+        self, account: Account, database: Name, timestamp: TimestampParameter = ""
+    ) -> Response:
         """Get the current bookmark of a database, or its bookmark at a past time.
 
         With `timestamp`, the bookmark identifies the last write at or before that time. Requires the `read` scope.
         """
-        opened = await self._management.open(normalize_name_or_id(database))
+        opened = await self._database_manager.open(normalize_name_or_id(database))
         if not timestamp:
             return success_response({"bookmark": await _current_bookmark(opened)})
         time_us(timestamp)
         return success_response({"bookmark": (await opened.at(timestamp)).bookmark})
 
     async def restore(
-        self, account: Account, database: Name, given: BookmarkParameter = "", timestamp: Timestamp = ""
+        self,
+        account: Account,
+        database: Name,
+        given: BookmarkParameter = "",
+        timestamp: TimestampParameter = "",
     ) -> Response:
         """Restore a database to a bookmark or a past time.
 
@@ -63,9 +71,12 @@ class TimeTravelRoutes:
         `previous_bookmark` in the response. Requires the `admin` scope.
         """
         moment = _restore_target(given, timestamp)
-        opened = await self._management.open(normalize_name_or_id(database))
+        opened = await self._database_manager.open(normalize_name_or_id(database))
         restored = await opened.restore(moment)
-        message = f"Restored the database to {describe(moment)}. To undo this, restore it to bookmark {restored.undo}."
+        message = (
+            f"Restored the database to {describe_point_in_time(moment)}. To undo "
+            f"this, restore it to bookmark {restored.undo}."
+        )
         return success_response(
             {"bookmark": restored.bookmark, "previous_bookmark": restored.undo, "message": message}
         )

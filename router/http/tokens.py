@@ -32,12 +32,12 @@ class TokenAuthorizer:
         fetch: Callable[[], Awaitable[Sequence[Token]]],
         database_id: Callable[[str], Awaitable[str]],
     ) -> None:
-        self._fetch, self._database_id = fetch, database_id
+        self._fetch_tokens, self._look_up_database_id = fetch, database_id
         self._tokens: dict[str, Token] = {}
         self._has_fetched = False
         self._fetch_started_at = float("-inf")
         self._fetch_lock = asyncio.Lock()
-        self._waiting: Counter[str] = Counter()
+        self._waiter_counts_by_token_id: Counter[str] = Counter()
 
     async def refresh_forever(self) -> None:
         """Refresh the cached tokens periodically until cancelled."""
@@ -67,7 +67,7 @@ class TokenAuthorizer:
         """Return the cached token that matches the bearer token `text`, or None if it is unknown, wrong or expired."""
         parts = parse_token(text)
         token = self._tokens.get(parts[0]) if parts else None
-        return token if parts and token and token.accepts(parts[1], time.time_ns() // 1000) else None
+        return token if parts and token and token.accepts_secret(parts[1], time.time_ns() // 1000) else None
 
     async def _is_same_database(self, database: str, database_id: str) -> bool:
         """Return whether a name or id refers to the database with `database_id`.
@@ -75,9 +75,9 @@ class TokenAuthorizer:
         Both are looked up, because an undeleted database has a new id, and its former id also still works.
         """
         try:
-            return bool(database) and await self._database_id(database) == await self._database_id(
-                database_id
-            )
+            return bool(database) and await self._look_up_database_id(
+                database
+            ) == await self._look_up_database_id(database_id)
         except (DatabaseNotFound, InvalidName):
             return False
 
@@ -88,15 +88,18 @@ class TokenAuthorizer:
         slots of known ones. Requests with the same token count as one, while they leave half of the slots to
         others.
         """
-        others = self._waiting.keys() - {token_id}
-        if self._waiting.total() >= limits.HTTP_REQUESTS // 2 or len(others) >= limits.HTTP_STRANGERS:
-            waiting = self._waiting.total()
+        others = self._waiter_counts_by_token_id.keys() - {token_id}
+        if (
+            self._waiter_counts_by_token_id.total() >= limits.HTTP_REQUESTS // 2
+            or len(others) >= limits.HTTP_STRANGERS
+        ):
+            waiting = self._waiter_counts_by_token_id.total()
             raise Overloaded(
                 f"too many requests ({waiting}) are waiting for the gateway to validate their tokens",
                 waiting,
             )
         called_at = time.monotonic()
-        self._waiting[token_id] += 1
+        self._waiter_counts_by_token_id[token_id] += 1
         try:
             async with self._fetch_lock:
                 if self._fetch_started_at > called_at:
@@ -106,10 +109,10 @@ class TokenAuthorizer:
                 await asyncio.sleep(self._fetch_started_at + _MIN_REFRESH_SECONDS - called_at)
                 self._fetch_started_at = time.monotonic()
                 try:
-                    self._tokens = {one.token_id: one for one in await self._fetch()}
+                    self._tokens = {one.token_id: one for one in await self._fetch_tokens()}
                     self._has_fetched = True
                 except Error:
                     if not self._has_fetched:  # report the outage instead of calling the token invalid
                         raise
         finally:
-            self._waiting -= Counter((token_id,))
+            self._waiter_counts_by_token_id -= Counter((token_id,))

@@ -27,10 +27,10 @@ from raylite.router.http.reading import RejectedRequest
 
 T = TypeVar("T")
 
-_WAIT_ADVICE: Final = "Try again after an import has finished or an export has been downloaded."
+_SPOOL_FULL_ADVICE: Final = "Try again after an import has finished or an export has been downloaded."
 
 
-class Spool:
+class SpoolDirectory:
     """The directory of import and export files.
 
     It is created on first use, for this process and user only.
@@ -40,9 +40,9 @@ class Spool:
         """Delete anything that an earlier process left in the directory."""
         shutil.rmtree(folder, ignore_errors=True)
         self._folder = folder
-        self._has_folder = False
+        self._is_folder_created = False
         self._lock = asyncio.Lock()
-        self._tasks: set[asyncio.Task[object]] = set()
+        self._job_tasks: set[asyncio.Task[object]] = set()
         self._removal_tasks: set[asyncio.Task[None]] = set()
 
     async def new_path(self) -> Path:
@@ -51,13 +51,13 @@ class Spool:
         Raises `Overloaded` if the spool exceeds its quota, or `StorageFull`.
         """
         async with self._lock:
-            return await threads.run(self._new_path)
+            return await threads.run_in_thread(self._allocate_path_within_quota)
 
     def start_job(self, work: Callable[[ProgressCallback], Coroutine[object, object, T]]) -> TransferJob[T]:
         """Start a background job that uses the spool's files. `close` cancels it."""
         job = TransferJob(work)
-        self._tasks.add(job.task)
-        job.task.add_done_callback(self._tasks.discard)
+        self._job_tasks.add(job.task)
+        job.task.add_done_callback(self._job_tasks.discard)
         return job
 
     def remove(self, path: Path) -> None:
@@ -72,27 +72,27 @@ class Spool:
 
     async def close(self) -> None:
         """Cancel all jobs, and remove the directory."""
-        tasks = list(self._tasks)
+        tasks = list(self._job_tasks)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.wait_for_removals()
         async with self._lock:  # `new_path` may be creating the folder.
-            if self._has_folder:
-                self._has_folder = False
-                await threads.run(lambda: shutil.rmtree(self._folder, ignore_errors=True))
+            if self._is_folder_created:
+                self._is_folder_created = False
+                await threads.run_in_thread(lambda: shutil.rmtree(self._folder, ignore_errors=True))
 
-    def _new_path(self) -> Path:
+    def _allocate_path_within_quota(self) -> Path:
         with translate_file_errors(self._folder):
-            if not self._has_folder:
+            if not self._is_folder_created:
                 self._folder.mkdir(mode=0o700, parents=True)
-                self._has_folder = True
+                self._is_folder_created = True
             used_bytes = sum(map(_file_size, self._folder.iterdir()))
         if used_bytes > limits.HTTP_SPOOL_BYTES:
             raise Overloaded(
                 f"the gateway has used its quota of {limits.HTTP_SPOOL_BYTES:,} bytes for import and export files",
                 limits.HTTP_SPOOL_BYTES,
-                _WAIT_ADVICE,
+                _SPOOL_FULL_ADVICE,
             )
         return self._folder / secrets.token_hex(8)
 
@@ -116,13 +116,13 @@ class TransferJob(Generic[T]):
     """A running import or export. `work` receives a callback through which it reports its progress."""
 
     def __init__(self, work: Callable[[ProgressCallback], Coroutine[object, object, T]]) -> None:
-        self._step: Step | None = None
+        self._unreported_progress: Step | None = None
         self.task = asyncio.get_running_loop().create_task(work(self._record_progress))
-        self.task.add_done_callback(_log_if_bug)
+        self.task.add_done_callback(_log_unexpected_job_error)
 
     async def wait(self) -> None:
         """Wait until the job ends, but for at most a second."""
-        await asyncio.wait((self.task,), timeout=limits.TRANSFER_HOLD_SECONDS)
+        await asyncio.wait((self.task,), timeout=limits.TRANSFER_LONG_POLL_SECONDS)
 
     @property
     def status(self) -> str:
@@ -151,19 +151,19 @@ class TransferJob(Generic[T]):
         """The message of `error` for the client, or None."""
         return None if self.error is None else error_text(self.error)
 
-    def messages(self) -> list[str]:
+    def take_progress_messages(self) -> list[str]:
         """Return the latest progress message, if there is a new one since the last call."""
-        step, self._step = self._step, None
+        step, self._unreported_progress = self._unreported_progress, None
         if step is None:
             return []
         return [f"{step.name}: {step.done:,}" + (f" of {step.total:,}" if step.total else "") + " bytes"]
 
     def _record_progress(self, step: Step) -> None:
         """Store the job's latest progress. Any thread may call this method."""
-        self._step = step
+        self._unreported_progress = step
 
 
-def _log_if_bug(task: asyncio.Task[T]) -> None:
+def _log_unexpected_job_error(task: asyncio.Task[T]) -> None:
     """Retrieve a job's exception, and log it if it is a bug.
 
     It is normal that no client polls for an expected error, so asyncio must not warn about it.
@@ -173,7 +173,7 @@ def _log_if_bug(task: asyncio.Task[T]) -> None:
         _LOGGER.error("internal error during an import or export", exc_info=error)
 
 
-KEY_BYTES = 24
+TRANSFER_KEY_BYTES = 24
 
 
 class Transfer(Protocol):
@@ -190,11 +190,11 @@ class Transfer(Protocol):
         ...
 
     @property
-    def keep_seconds(self) -> float:
+    def idle_ttl_seconds(self) -> float:
         """How long the transfer is kept after its last use."""
         ...
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         """End the transfer and release its file."""
         ...
 
@@ -211,9 +211,9 @@ class TransferTable(Generic[K]):
     """
 
     def __init__(self, kind: str, missing_advice: str) -> None:
-        self._kind, self._missing_advice = kind, missing_advice
+        self._transfer_kind, self._unknown_key_advice = kind, missing_advice
         self._transfers: OrderedDict[str, K] = OrderedDict()
-        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._expiry_timers: dict[str, asyncio.TimerHandle] = {}
 
     def add(self, make: Callable[[], K]) -> str:
         """Create a transfer with `make` and return its key.
@@ -222,10 +222,10 @@ class TransferTable(Generic[K]):
         """
         if len(self._transfers) >= limits.HTTP_TRANSFERS and not self.evict_one():
             raise Overloaded(
-                f"this gateway has reached its limit of {limits.HTTP_TRANSFERS} unfinished {self._kind}s",
+                f"this gateway has reached its limit of {limits.HTTP_TRANSFERS} unfinished {self._transfer_kind}s",
                 limits.HTTP_TRANSFERS,
             )
-        key = secrets.token_hex(KEY_BYTES)
+        key = secrets.token_hex(TRANSFER_KEY_BYTES)
         self._transfers[key] = make()
         self.touch(key)
         return key
@@ -235,8 +235,9 @@ class TransferTable(Generic[K]):
         if key not in self._transfers:
             raise RejectedRequest(
                 404,
-                f"unknown {self._kind}: it has expired, it was started on another gateway, or this gateway has "
-                f"restarted. {self._missing_advice}",
+                f"unknown {self._transfer_kind}: it has expired, it was started "
+                "on another gateway, or this gateway has "
+                f"restarted. {self._unknown_key_advice}",
             )
         self.touch(key)
         return self._transfers[key]
@@ -249,11 +250,11 @@ class TransferTable(Generic[K]):
         """Restart a transfer's expiry timer, unless the transfer has already been dropped."""
         if key not in self._transfers:
             return
-        if key in self._timers:
-            self._timers.pop(key).cancel()
+        if key in self._expiry_timers:
+            self._expiry_timers.pop(key).cancel()
         self._transfers.move_to_end(key)
         loop = asyncio.get_running_loop()
-        self._timers[key] = loop.call_later(self._transfers[key].keep_seconds, self._expire, key)
+        self._expiry_timers[key] = loop.call_later(self._transfers[key].idle_ttl_seconds, self._expire, key)
 
     def evict_one(self) -> bool:
         """Drop the least recently used evictable transfer. Return False if there is none."""
@@ -264,11 +265,11 @@ class TransferTable(Generic[K]):
 
     def clear(self) -> None:
         """Drop all transfers."""
-        for timer in self._timers.values():
+        for timer in self._expiry_timers.values():
             timer.cancel()
-        self._timers.clear()
+        self._expiry_timers.clear()
         for transfer in self._transfers.values():
-            transfer.drop()
+            transfer.discard()
         self._transfers.clear()
 
     def _expire(self, key: str) -> None:
@@ -278,5 +279,5 @@ class TransferTable(Generic[K]):
         self._drop(key)
 
     def _drop(self, key: str) -> None:
-        self._timers.pop(key).cancel()
-        self._transfers.pop(key).drop()
+        self._expiry_timers.pop(key).cancel()
+        self._transfers.pop(key).discard()

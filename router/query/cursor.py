@@ -10,7 +10,7 @@ from typing import Final
 from raylite.policies import limits
 from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor, RenewCursor
 from raylite.policies.errors import CursorLost, Error, LimitExceeded, OutcomeUnknown, Unavailable
-from raylite.policies.query import from_failure
+from raylite.policies.query import error_from_failure
 from raylite.router.query.request import SHUTDOWN_REASON
 from raylite.router.query.router import Router
 
@@ -35,21 +35,23 @@ class BatchFetcher:
     """
 
     def __init__(self, router: Router, actor: str, cursor: str) -> None:
-        self._database, self._actor, self._cursor = router.name, actor, cursor
-        self._transport, self._directory = router.transport_and_directory()
+        self._database_name, self._actor, self._cursor_id = router.name, actor, cursor
+        self._transport, self._route_directory = router.transport_and_directory()
         self.was_recently_read = False
-        self._batch: CursorBatch | None = None
+        self._prefetched_batch: CursorBatch | None = None
         self._error: Error | None = None
-        self._batch_arrived_event, self._taken = asyncio.Event(), asyncio.Event()
+        self._batch_arrived_event, self._batch_taken_event = asyncio.Event(), asyncio.Event()
         self._fetch_task: asyncio.Task[None] | None = None
-        self._release: asyncio.Task[None] | None = None
+        self._close_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Begin to fetch in the background, unless the cursor is already closed."""
         if self._error is None:
-            self._fetch_task = _keep_referenced(asyncio.get_running_loop().create_task(self._run()))
+            self._fetch_task = _keep_task_referenced(
+                asyncio.get_running_loop().create_task(self._run_fetch_loop())
+            )
 
-    async def take(self, seconds: float) -> CursorBatch:
+    async def take_next_batch(self, seconds: float) -> CursorBatch:
         """Wait for the next batch of rows, and return it. Do not call this after the last one.
 
         Raises:
@@ -57,7 +59,7 @@ class BatchFetcher:
             LimitExceeded: The batch did not arrive within `seconds`.
             Error: The statement failed.
         """
-        if self._batch is None and self._error is None:
+        if self._prefetched_batch is None and self._error is None:
             try:
                 async with asyncio.timeout(seconds):
                     await self._batch_arrived_event.wait()
@@ -65,11 +67,11 @@ class BatchFetcher:
                 advice = "Add an index or set a longer timeout. If the query is usually fast, run `raylite status`."
                 what = "the wait for the cursor's next rows"
                 raise LimitExceeded(what, seconds, seconds, "seconds or more", advice) from None
-        batch, self._batch = self._batch, None
+        batch, self._prefetched_batch = self._prefetched_batch, None
         if batch is None:
-            raise self._error or CursorLost(self._database, "the cursor was closed")
+            raise self._error or CursorLost(self._database_name, "the cursor was closed")
         self._batch_arrived_event.clear()
-        self._taken.set()
+        self._batch_taken_event.set()
         return batch
 
     def close(self) -> asyncio.Task[None]:
@@ -77,8 +79,8 @@ class BatchFetcher:
 
         The task never fails. Calling this method again is safe.
         """
-        self._batch = None
-        self._fail(CursorLost(self._database, "the cursor was closed"))
+        self._prefetched_batch = None
+        self._fail(CursorLost(self._database_name, "the cursor was closed"))
         if self._fetch_task is not None:
             self._fetch_task.cancel()
         return self._start_close_task()
@@ -88,71 +90,75 @@ class BatchFetcher:
         self._batch_arrived_event.set()
 
     def _start_close_task(self) -> asyncio.Task[None]:
-        if self._release is None:
-            self._release = _keep_referenced(asyncio.get_running_loop().create_task(self._send_close()))
-        return self._release
+        if self._close_task is None:
+            self._close_task = _keep_task_referenced(
+                asyncio.get_running_loop().create_task(self._send_close())
+            )
+        return self._close_task
 
-    async def _request(self, request: CursorRequest, seconds: float) -> object:
-        self._directory.known(self._database)  # raises if the client has shut down
-        return await self._transport.request(self._actor, request, seconds)
+    async def _send_cursor_request(self, request: CursorRequest, seconds: float) -> object:
+        self._route_directory.cached_route(self._database_name)  # raises if the client has shut down
+        return await self._transport.send_transfer_request(self._actor, request, seconds)
 
     async def _send_close(self) -> None:
         with contextlib.suppress(Error):  # the cursor then expires
-            await self._request(CloseCursor(self._cursor), limits.CLOSE_SECONDS)
+            await self._send_cursor_request(
+                CloseCursor(self._cursor_id), limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
+            )
 
-    async def _run(self) -> None:
+    async def _run_fetch_loop(self) -> None:
         try:
             for number in count():
-                self._batch = batch = await self._fetch(number)
-                self._taken.clear()
+                self._prefetched_batch = batch = await self._fetch(number)
+                self._batch_taken_event.clear()
                 self._batch_arrived_event.set()
                 if batch.is_last:
                     break
-                await self._renew_until_taken()
+                await self._renew_lease_until_batch_taken()
         except Error as error:
             self._fail(error)
         except BaseException:  # the event loop is ending, or `close` has set its own error
-            self._fail(CursorLost(self._database, SHUTDOWN_REASON))
+            self._fail(CursorLost(self._database_name, SHUTDOWN_REASON))
             raise
         self._start_close_task()
 
     async def _fetch(self, number: int) -> CursorBatch:
         """Fetch a batch. A broken connection loses no rows, so the request is repeated for a while."""
-        loop, request = asyncio.get_running_loop(), FetchCursor(self._cursor, number)
+        loop, request = asyncio.get_running_loop(), FetchCursor(self._cursor_id, number)
         give_up_at = None
         while True:
             try:
-                reply = await self._request(request, limits.TRANSFER_CALL_SECONDS)
+                reply = await self._send_cursor_request(request, limits.TRANSFER_PART_TIMEOUT_SECONDS)
             except CursorLost:
                 raise
             except (Unavailable, OutcomeUnknown) as error:
                 give_up_at = give_up_at or loop.time() + limits.CURSOR_RETRY_SECONDS
                 if loop.time() >= give_up_at:
-                    raise CursorLost(self._database, error.summary) from None
-                await asyncio.sleep(limits.RETRY_SECONDS)
+                    raise CursorLost(self._database_name, error.summary) from None
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
                 continue
             if isinstance(reply, CursorBatch):
                 if reply.error is not None:
-                    raise from_failure(reply.error)
+                    raise error_from_failure(reply.error)
                 return reply
             give_up_at = None
 
-    async def _renew_until_taken(self) -> None:
+    async def _renew_lease_until_batch_taken(self) -> None:
         interval, idle = limits.CURSOR_LEASE_SECONDS / _RENEWALS_PER_LEASE, 0.0
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(interval):
-                    await self._taken.wait()
+                    await self._batch_taken_event.wait()
                 return
             idle, self.was_recently_read = 0.0 if self.was_recently_read else idle + interval, False
             if idle >= limits.CURSOR_IDLE_SECONDS:
                 reason = f"the program read no row from it for {limits.CURSOR_IDLE_SECONDS:g} s"
-                raise CursorLost(self._database, reason)
+                raise CursorLost(self._database_name, reason)
             with contextlib.suppress(Error):  # the next fetch reports a lost cursor
-                await self._request(RenewCursor(self._cursor), limits.CONNECT_SECONDS)
+                await self._send_cursor_request(RenewCursor(self._cursor_id), limits.CONNECT_TIMEOUT_SECONDS)
 
 
-def _keep_referenced(task: asyncio.Task[None]) -> asyncio.Task[None]:
+def _keep_task_referenced(task: asyncio.Task[None]) -> asyncio.Task[None]:
     _cursor_tasks.add(task)
     task.add_done_callback(_cursor_tasks.discard)
     return task

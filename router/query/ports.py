@@ -20,16 +20,17 @@ class Route(msgspec.Struct, frozen=True):
     Attributes:
         database_id: The database's id.
         primary: The primary's actor.
-        nearest: The actors that can serve a read, best first. The list includes the primary.
-        is_hosted: Whether the first of `nearest` runs in a host. Only the host may then open its database file.
-        on_demand: The region of a nearer replica that a session read should start, or "".
+        actors_nearest_first: The actors that can serve a read, best first. The list includes the primary.
+        is_nearest_actor_hosted: Whether the first of `actors_nearest_first` runs in a host. Only the host may then open
+            its database file.
+        on_demand_replica_region: The region of a nearer replica that a session read should start, or "".
     """
 
     database_id: str
     primary: str
-    nearest: list[str]
-    is_hosted: bool = False
-    on_demand: str = ""
+    actors_nearest_first: list[str]
+    is_nearest_actor_hosted: bool = False
+    on_demand_replica_region: str = ""
 
     @classmethod
     def from_candidates(
@@ -58,14 +59,14 @@ class Reply(msgspec.Struct, frozen=True):
 class Transport(Protocol):
     """Sends one query to one actor."""
 
-    def start(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
+    def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
         """Send a query on an open connection, without creating a task or setting a timeout.
 
         Return a future for the response, or None if no connection is open.
         """
         ...
 
-    async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
+    async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return the response. An error that the actor reports is returned as a `Failure`.
 
         Raises:
@@ -74,7 +75,7 @@ class Transport(Protocol):
         """
         ...
 
-    def ask_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
+    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
         """Send a read and block for at most `seconds`. Return None after any error.
 
         Any thread that does not run an event loop may call this method.
@@ -85,10 +86,12 @@ class Transport(Protocol):
         """Ask the actors to cancel the query with this number. Do not wait for them."""
         ...
 
-    async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
+    async def send_transfer_request(
+        self, actor: str, request: TransferRequest, seconds: float
+    ) -> TransferReply | None:
         """Send one request of an export or import, and return the response.
 
-        Raise the actor's error, or an error of `ask`.
+        Raise the actor's error, or an error of `send_query`.
         """
         ...
 
@@ -116,11 +119,11 @@ class ReplicaFile(Protocol):
 class RouteDirectory(Protocol):
     """Maps database names to routes."""
 
-    def known(self, name: str) -> Route | None:
+    def cached_route(self, name: str) -> Route | None:
         """Return the cached route, if any. The same object is returned until the route changes."""
         ...
 
-    async def route(self, name: str) -> Route:
+    async def get_route(self, name: str) -> Route:
         """Return the cached route, or look it up. Raise `DatabaseNotFound` or `Unreachable` if there is none."""
         ...
 
@@ -128,24 +131,24 @@ class RouteDirectory(Protocol):
         """Return the nearest replica's file if this process can read it directly. Any thread may call this method."""
         ...
 
-    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+    async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
         """Wait before retrying a database that did not respond on the route `failed`.
 
         Return after `seconds`, or as soon as the database has been woken or has a new route. Never raise.
         """
         ...
 
-    def responded(self, name: str) -> None:
+    def on_database_responded(self, name: str) -> None:
         """Record that a database has responded to a query after earlier attempts failed."""
         ...
 
-    def open_replica(self, name: str, route: Route) -> None:
+    def request_on_demand_replica(self, name: str, route: Route) -> None:
         """Request, in the background, the start of an on-demand replica in the region `route.on_demand`.
 
         Any thread may call this method.
         """
         ...
 
-    async def missed(self, name: str) -> None:
+    async def report_unresponsive_primary(self, name: str) -> None:
         """Tell the registry that the database's primary is not responding. Never raise."""
         ...

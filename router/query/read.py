@@ -27,58 +27,60 @@ from raylite.policies.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Query, from_failure
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Query, error_from_failure
 from raylite.router.query.ports import Reply, Route
 from raylite.router.query.request import (
-    RETRY,
+    RETRY_BACKOFF,
     SHUTDOWN_REASON,
-    Attempt,
-    DatabaseTarget,
+    AttemptFuture,
+    DatabaseRoutingState,
     QueryRequest,
-    query_numbers,
+    query_id_counter,
 )
 from raylite.router.query.write import WritePermit, WriteRequest
 
 
-def read_directly(
-    query: Query, destination: DatabaseTarget, region: str, seen: Bookmark | None, *, may_block: bool
+def try_read_on_calling_thread(
+    query: Query, destination: DatabaseRoutingState, region: str, seen: Bookmark | None, *, may_block: bool
 ) -> Reply | None:
     """Try to run a read that is known to be fast on the calling thread, bypassing the event loop.
 
-    Return None if the query needs a `ReadRequest`. See `Router.read`.
+    Return None if the query needs a `ReadRequest`. See `Router.try_read_on_calling_thread`.
     """
-    route = destination.directory.known(destination.name)
+    route = destination.route_directory.cached_route(destination.name)
     if (
         route is None
         or route.database_id != query.database
-        or not destination.hints.is_fast(query.statements)
+        or not destination.read_speed_hints.is_fast(query.statements)
     ):
         return None
     began, answer, span = boottime(), None, None
     if not query.expect_read:
         query = msgspec.structs.replace(query, expect_read=True)
-    if tracing.SDK_MODULE in sys.modules:
+    if tracing.OPENTELEMETRY_SDK_MODULE in sys.modules:
         query, span = tracing.start_client_span(query, destination.name)
-    replica_file = None if query.primary else destination.directory.replica_file(route)
+    replica_file = None if query.primary else destination.route_directory.replica_file(route)
     if replica_file is not None and (found := replica_file.read(query, seen)) is not None:
         execution, bookmark = found
-        answer = Answer(execution.results, str(bookmark), route.nearest[0], region, False, False)
+        answer = Answer(execution.results, str(bookmark), route.actors_nearest_first[0], region, False, False)
     attempts = int(answer is None)
     if answer is None and may_block:
-        if route.on_demand and not query.primary:
-            destination.directory.open_replica(destination.name, route)
-        actor = route.primary if query.primary else route.nearest[0]
+        if route.on_demand_replica_region and not query.primary:
+            destination.route_directory.request_on_demand_replica(destination.name, route)
+        actor = route.primary if query.primary else route.actors_nearest_first[0]
         # The server gets the short timeout too, so that it stops the read when this thread gives up.
-        seconds = min(query.seconds, limits.BLOCKING_READ_SECONDS)
+        seconds = min(query.seconds, limits.BLOCKING_SOCKET_READ_TIMEOUT_SECONDS)
         brief = msgspec.structs.replace(query, seconds=seconds)
-        answer = destination.transport.ask_blocking(actor, brief, seconds + limits.RESPONSE_GRACE_SECONDS)
+        answer = destination.transport.send_read_blocking(
+            actor, brief, seconds + limits.RESPONSE_GRACE_SECONDS
+        )
     if answer is None:
         return None  # the span is dropped, because the request that follows has its own
     if span is not None:
         span.end()
     took_ms = 1000 * (boottime() - began)
-    if took_ms >= limits.QUICK_READ_MS:  # a faster response cannot change the hint
-        destination.hints.record(query.statements, answer.results)
+    if took_ms >= limits.FAST_READ_THRESHOLD_MS:  # a faster response cannot change the hint
+        destination.read_speed_hints.record_durations(query.statements, answer.results)
     return Reply(answer, attempts, took_ms)
 
 
@@ -89,20 +91,20 @@ class ReadRequest(QueryRequest):
     """
 
     _is_cancelled = False
-    _successor_request: QueryRequest | None = None
+    _request_resent_to_writer: QueryRequest | None = None
 
     def __init__(
         self,
         query: Query,
-        destination: DatabaseTarget,
+        destination: DatabaseRoutingState,
         permit: WritePermit | None = None,
         *,
         expect_read: bool = True,
     ) -> None:
-        number = query.number or next(query_numbers)
+        number = query.number or next(query_id_counter)
         super().__init__(msgspec.structs.replace(query, number=number, expect_read=expect_read), destination)
         self._write_permit = permit
-        self._pending: dict[Attempt, str] = {}
+        self._attempts_in_flight: dict[AttemptFuture, str] = {}
 
     @property
     def query(self) -> Query:
@@ -110,57 +112,61 @@ class ReadRequest(QueryRequest):
 
         It has an idempotency key only if it turned out to write, and was resent as a write.
         """
-        return self._query if self._successor_request is None else self._successor_request.query
+        return self._query if self._request_resent_to_writer is None else self._request_resent_to_writer.query
 
     def cancel(self) -> None:
         """Ask the server to interrupt the query, and never resend it as a write. See `QueryRequest.cancel`."""
         self._is_cancelled = True
-        if self._successor_request is not None:
-            self._successor_request.cancel()
+        if self._request_resent_to_writer is not None:
+            self._request_resent_to_writer.cancel()
         elif (
             self._query.watch is None or not self._query.watch.after
         ):  # a waiting poll has nothing to interrupt
             super().cancel()
 
-    async def abandon(self) -> None:
+    async def cancel_and_stop_retries(self) -> None:
         """Cancel the query and stop all retries, even if the query has been resent as a write."""
-        await (super().abandon() if self._successor_request is None else self._successor_request.abandon())
+        await (
+            super().cancel_and_stop_retries()
+            if self._request_resent_to_writer is None
+            else self._request_resent_to_writer.cancel_and_stop_retries()
+        )
 
     def _choose_first_actor(self, route: Route) -> str:
         if self._query.primary:
             return route.primary
-        if route.on_demand:
-            self._open_replica(route)
-        return route.nearest[0]
+        if route.on_demand_replica_region:
+            self._request_on_demand_replica(route)
+        return route.actors_nearest_first[0]
 
-    def _open_replica(self, route: Route) -> None:
+    def _request_on_demand_replica(self, route: Route) -> None:
         if not (self._query.primary or self._query.at):
-            self._target.directory.open_replica(self._target.name, route)
+            self._routing_state.route_directory.request_on_demand_replica(self._routing_state.name, route)
 
     async def _refresh_route(self) -> None:
         await super()._refresh_route()
-        if self._route is not None and self._route.on_demand:
-            self._open_replica(self._route)
+        if self._route is not None and self._route.on_demand_replica_region:
+            self._request_on_demand_replica(self._route)
 
     def _candidate_actors(self) -> list[str]:
         """Return the actors that may serve the read, best first."""
         if self._route is None:
             return []
-        return [self._route.primary] if self._query.primary else self._route.nearest
+        return [self._route.primary] if self._query.primary else self._route.actors_nearest_first
 
     def _finish(self, answer: Answer | Failure) -> None:
         if isinstance(answer, Answer):
             super()._finish(answer)
             if self._query.expect_read and not self._query.at:
-                self._target.hints.record(self._query.statements, answer.results)
+                self._routing_state.read_speed_hints.record_durations(self._query.statements, answer.results)
         elif answer == NEEDS_WRITER:
             self._resend_to_writer()
         else:
             super()._finish(answer)
 
     def _resend_to_writer(self) -> None:
-        query, destination = self._query, self._target
-        destination.hints.forget(query.statements)
+        query, destination = self._query, self._routing_state
+        destination.read_speed_hints.mark_slow(query.statements)
         if self._is_cancelled or self.reply.done():
             self._fail(Cancelled("the query"))
             return
@@ -170,15 +176,15 @@ class ReadRequest(QueryRequest):
         if query.at or query.only_reads:
             # The server rejects a write in such a query with or without the flag, so it is still a read.
             query = msgspec.structs.replace(query, primary=True)
-            self._successor_request = ReadRequest(query, destination, expect_read=False)
-        elif self._write_permit is None or self._write_permit.use():
-            self._successor_request = WriteRequest(query, destination)
+            self._request_resent_to_writer = ReadRequest(query, destination, expect_read=False)
+        elif self._write_permit is None or self._write_permit.try_claim():
+            self._request_resent_to_writer = WriteRequest(query, destination)
         else:
             self._fail(Cancelled("the query"))
             return
-        self._successor_request.continue_from(self)
+        self._request_resent_to_writer.take_over_from_read_request(self)
 
-    async def _retry(self) -> Answer | Failure:
+    async def _retry_until_response(self) -> Answer | Failure:
         answer = None
         if self._first_attempt is None:
             await self._refresh_route()
@@ -187,13 +193,15 @@ class ReadRequest(QueryRequest):
             assert self._route is not None, "the first attempt used this route"
             actor, *actors = self._candidate_actors()
             if actor == self._route.primary:
-                self._schedule_silence_reports(self._began)
-            self._pending[self._first_attempt] = actor
-            answer = await self._wait(0.0, has_next=bool(actors))
+                self._schedule_unresponsive_primary_reports(self._started_at_loop_time)
+            self._attempts_in_flight[self._first_attempt] = actor
+            answer = await self._wait_for_any_attempt(0.0, has_next=bool(actors))
         for failures in count():
             answer = answer or await self._try_actors_in_order(actors)
-            if answer is None and self._pending:
-                answer = await self._wait(RETRY.delay(failures, machine.here.random()), has_next=False)
+            if answer is None and self._attempts_in_flight:
+                answer = await self._wait_for_any_attempt(
+                    RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random()), has_next=False
+                )
             elif answer is None:
                 await self._back_off(failures)
             if answer is not None:
@@ -205,26 +213,33 @@ class ReadRequest(QueryRequest):
     async def _try_actors_in_order(self, actors: Sequence[str]) -> Answer | Failure | None:
         """Send the read to each actor in turn, moving on when one fails or is slow. Return None if none responded."""
         for index, actor in enumerate(actors):
-            if actor in self._pending.values():
+            if actor in self._attempts_in_flight.values():
                 continue
-            if not self._seconds_left() or len(self._pending) >= limits.READ_ATTEMPTS:
+            if (
+                not self._seconds_left()
+                or len(self._attempts_in_flight) >= limits.MAX_CONCURRENT_READ_ATTEMPTS
+            ):
                 break
             attempt = self._loop.create_task(self._send(actor))
-            self._pending[attempt] = actor
+            self._attempts_in_flight[attempt] = actor
             hedge_at = self._loop.time() + limits.READ_ATTEMPT_SECONDS
-            while attempt in self._pending and (left := hedge_at - self._loop.time()) > 0:
-                if (answer := await self._wait(left, has_next=index + 1 < len(actors))) is not None:
+            while attempt in self._attempts_in_flight and (left := hedge_at - self._loop.time()) > 0:
+                if (
+                    answer := await self._wait_for_any_attempt(left, has_next=index + 1 < len(actors))
+                ) is not None:
                     return answer
         return None
 
-    async def _wait(self, seconds: float, *, has_next: bool) -> Answer | Failure | None:
+    async def _wait_for_any_attempt(self, seconds: float, *, has_next: bool) -> Answer | Failure | None:
         """Wait up to `seconds` for any attempt in flight to end.
 
         Return the final response, return None if the read should continue, or raise the final error.
         """
-        ended, _ = await asyncio.wait(self._pending, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        for attempt in [one for one in self._pending if one in ended]:
-            del self._pending[attempt]
+        ended, _ = await asyncio.wait(
+            self._attempts_in_flight, timeout=seconds, return_when=asyncio.FIRST_COMPLETED
+        )
+        for attempt in [one for one in self._attempts_in_flight if one in ended]:
+            del self._attempts_in_flight[attempt]
             try:
                 response = attempt.result()
             except Error as error:
@@ -234,7 +249,7 @@ class ReadRequest(QueryRequest):
                 continue
             if isinstance(response, Answer) or response == NEEDS_WRITER:
                 return response
-            reported = from_failure(response)
+            reported = error_from_failure(response)
             if not self._should_retry(reported, has_next=has_next):
                 return response
             self._last_error = reported
@@ -248,20 +263,20 @@ class ReadRequest(QueryRequest):
             return True
         if has_next and isinstance(error, Corrupt | Unavailable) and not isinstance(error, NoQuorum):
             return True
-        return self._is_transient(error)
+        return self._is_transient_error(error)
 
-    def _overdue_error(self) -> Error:
-        if not self._pending:
+    def _deadline_exceeded_error(self) -> Error:
+        if not self._attempts_in_flight:
             return self._timeout_error()
-        silent = ", ".join(self._pending.values())
+        silent = ", ".join(self._attempts_in_flight.values())
         return self._unreachable_error(f"{silent} did not respond within {self._query.seconds:g} s")
 
     def _shutdown_error(self) -> Error:
         return self._unreachable_error(SHUTDOWN_REASON)
 
     async def _clean_up(self) -> None:
-        for attempt in self._pending:
+        for attempt in self._attempts_in_flight:
             attempt.cancel()
         await super()._clean_up()
-        if self._pending:
-            await asyncio.gather(*self._pending, return_exceptions=True)
+        if self._attempts_in_flight:
+            await asyncio.gather(*self._attempts_in_flight, return_exceptions=True)

@@ -29,10 +29,10 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Answer, Failure, Query
-from raylite.policies.sql.hints import SpeedHints
+from raylite.policies.sql.hints import FastStatementCache
 from raylite.router.query.ports import Reply, Route, RouteDirectory, Transport
 
-RETRY: Final = Backoff(0.02, 0.5)
+RETRY_BACKOFF: Final = Backoff(0.02, 0.5)
 SEE_STATUS_ADVICE: Final = "Run `raylite status` to see why the database is unavailable"
 SHUTDOWN_REASON: Final = "the client shut down before the response arrived"
 
@@ -44,32 +44,32 @@ Then they are raised.
 """
 _ERRORS_REPORTED_AS_TIMEOUT: Final = (Unreachable, NotPrimary, OutcomeUnknown)
 
-query_numbers: Final = count(1 << 47 | secrets.randbits(47))
+query_id_counter: Final = count(1 << 47 | secrets.randbits(47))
 """Generates the query ids that `raylite queries` shows.
 
 It starts at a random number, so that the ids of different processes do not collide.
 """
 
-Attempt = asyncio.Future[Answer | Failure]
+AttemptFuture = asyncio.Future[Answer | Failure]
 
 
 @dataclass(slots=True)
-class DatabaseTarget:
+class DatabaseRoutingState:
     """The routing state that a client's requests to one database share.
 
     Attributes:
         name: The database's name.
         transport: Sends the queries.
-        directory: Finds the routes.
-        hints: Which reads were fast when they last ran.
-        newest: The newest bookmark in any response so far, or "".
+        route_directory: Finds the routes.
+        read_speed_hints: Which reads were fast when they last ran.
+        newest_bookmark: The newest bookmark in any response so far, or "".
     """
 
     name: str
     transport: Transport
-    directory: RouteDirectory
-    hints: SpeedHints
-    newest: str = ""
+    route_directory: RouteDirectory
+    read_speed_hints: FastStatementCache
+    newest_bookmark: str = ""
 
 
 class QueryRequest(abc.ABC):
@@ -82,22 +82,22 @@ class QueryRequest(abc.ABC):
         reply: The response, or an `Error` if none arrived. It is set shortly after the deadline at the latest.
     """
 
-    _attempts = 0
-    _retry_briefly_until = 0.0
+    _attempt_count = 0
+    _brief_retry_deadline = 0.0
     _was_unreachable = False
     _route: Route | None = None
-    _first_attempt: Attempt | None = None
+    _first_attempt: AttemptFuture | None = None
     _first_attempt_timer: asyncio.TimerHandle | None = None
-    _task: asyncio.Task[None] | None = None
-    _silence_report_timer: asyncio.TimerHandle | None = None
-    _report: asyncio.Task[None] | None = None
+    _retry_task: asyncio.Task[None] | None = None
+    _unresponsive_primary_timer: asyncio.TimerHandle | None = None
+    _unresponsive_primary_report_task: asyncio.Task[None] | None = None
     _last_error: Error | None = None
     reply: asyncio.Future[Reply]
-    _began: float
-    _started_at_precise: float
+    _started_at_loop_time: float
+    _started_at_boottime: float
 
-    def __init__(self, query: Query, destination: DatabaseTarget) -> None:
-        self._query, self._target = query, destination
+    def __init__(self, query: Query, destination: DatabaseRoutingState) -> None:
+        self._query, self._routing_state = query, destination
         self._loop = asyncio.get_running_loop()
 
     @property
@@ -107,33 +107,42 @@ class QueryRequest(abc.ABC):
 
     def start(self) -> None:
         """Send the query. The request then continues even if its caller stops waiting."""
-        loop, destination = self._loop, self._target
-        self._began = loop.time()
-        self._started_at_precise = boottime()  # uvloop's clock has a resolution of one millisecond
+        loop, destination = self._loop, self._routing_state
+        self._started_at_loop_time = loop.time()
+        self._started_at_boottime = boottime()  # uvloop's clock has a resolution of one millisecond
         self.reply = loop.create_future()
-        if tracing.SDK_MODULE in sys.modules:
+        if tracing.OPENTELEMETRY_SDK_MODULE in sys.modules:
             self._query, span = tracing.start_client_span(self._query, destination.name)
             self.reply.add_done_callback(partial(tracing.end_client_span, span))
         query = self._query
-        route = destination.directory.known(destination.name)
+        route = destination.route_directory.cached_route(destination.name)
         if route is not None and route.database_id == query.database:
-            self._first_attempt = destination.transport.start(self._choose_first_actor(route), query)
+            self._first_attempt = destination.transport.send_if_connected(
+                self._choose_first_actor(route), query
+            )
         if self._first_attempt is None:
             self._start_retry_task()
             return
-        self._route, self._attempts = route, 1
+        self._route, self._attempt_count = route, 1
         self._first_attempt.add_done_callback(self._on_first_attempt_done)
         self._first_attempt_timer = loop.call_later(
             min(query.seconds, limits.READ_ATTEMPT_SECONDS), self._start_retry_task
         )
 
-    def continue_from(self, previous: QueryRequest) -> None:
+    def take_over_from_read_request(self, previous: QueryRequest) -> None:
         """Take over from a read request whose query turned out to need the primary's write connection.
 
         The reply future, the deadline and the count of attempts carry over.
         """
-        self.reply, self._attempts, self._route = previous.reply, previous._attempts, previous._route
-        self._began, self._started_at_precise = previous._began, previous._started_at_precise
+        self.reply, self._attempt_count, self._route = (
+            previous.reply,
+            previous._attempt_count,
+            previous._route,
+        )
+        self._started_at_loop_time, self._started_at_boottime = (
+            previous._started_at_loop_time,
+            previous._started_at_boottime,
+        )
         self._last_error = Unreachable("the primary", "no time was left to send the query to the writer")
         self._start_retry_task()
 
@@ -146,19 +155,19 @@ class QueryRequest(abc.ABC):
         """
         if self.reply.done() and not self.reply.cancelled():
             return
-        if self._loop.time() < (due := self._began + limits.LONG_QUERY_SECONDS):
+        if self._loop.time() < (due := self._started_at_loop_time + limits.LONG_QUERY_SECONDS):
             self._loop.call_at(due, self.cancel)
         elif self._route:
-            self._target.transport.cancel(self._route.nearest, self._query.number)
+            self._routing_state.transport.cancel(self._route.actors_nearest_first, self._query.number)
 
-    async def abandon(self) -> None:
+    async def cancel_and_stop_retries(self) -> None:
         """Cancel the query and send no further attempt. A write that was sent may still take effect."""
         self.cancel()
         if self._first_attempt_timer is not None:
             self._first_attempt_timer.cancel()
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        if self._retry_task is not None:
+            self._retry_task.cancel()
+            await asyncio.gather(self._retry_task, return_exceptions=True)
         elif self._first_attempt is not None:
             self._first_attempt_timer = None
             self._first_attempt.cancel()
@@ -171,14 +180,14 @@ class QueryRequest(abc.ABC):
         """Return the actor that gets the first attempt."""
 
     @abc.abstractmethod
-    async def _retry(self) -> Answer | Failure:
+    async def _retry_until_response(self) -> Answer | Failure:
         """Wait for the first attempt, if one was sent, and then retry until a response arrives.
 
         Raise the last error if no further retry is possible.
         """
 
     @abc.abstractmethod
-    def _overdue_error(self) -> Error:
+    def _deadline_exceeded_error(self) -> Error:
         """Return the error for a request that was still waiting when the deadline and the grace period had passed."""
 
     @abc.abstractmethod
@@ -187,8 +196,8 @@ class QueryRequest(abc.ABC):
 
     # Completion
 
-    def _on_first_attempt_done(self, first: Attempt) -> None:
-        if self._task is not None or self._first_attempt_timer is None:
+    def _on_first_attempt_done(self, first: AttemptFuture) -> None:
+        if self._retry_task is not None or self._first_attempt_timer is None:
             return
         self._first_attempt_timer.cancel()
         if first.cancelled() or first.exception() is not None or not isinstance(first.result(), Answer):
@@ -199,23 +208,23 @@ class QueryRequest(abc.ABC):
     def _finish(self, answer: Answer | Failure) -> None:
         if not self.reply.done():
             self.reply.set_result(
-                Reply(answer, self._attempts, 1000 * (boottime() - self._started_at_precise))
+                Reply(answer, self._attempt_count, 1000 * (boottime() - self._started_at_boottime))
             )
-        self._target.newest = max(self._target.newest, answer.bookmark)
+        self._routing_state.newest_bookmark = max(self._routing_state.newest_bookmark, answer.bookmark)
 
     def _fail(self, error: Exception) -> None:
         if not self.reply.done():
             self.reply.set_exception(error)
 
     def _start_retry_task(self) -> None:
-        self._task = self._loop.create_task(self._run())
+        self._retry_task = self._loop.create_task(self._run_retries())
 
-    async def _run(self) -> None:
+    async def _run_retries(self) -> None:
         try:
             async with asyncio.timeout_at(self._deadline + limits.RESPONSE_GRACE_SECONDS):
-                outcome: Answer | Failure | Error = await self._retry()
+                outcome: Answer | Failure | Error = await self._retry_until_response()
         except TimeoutError:
-            outcome = self._overdue_error()
+            outcome = self._deadline_exceeded_error()
         except Error as error:
             outcome = error
         except asyncio.CancelledError:
@@ -230,15 +239,15 @@ class QueryRequest(abc.ABC):
             self._fail(outcome)
         else:
             if self._was_unreachable:
-                self._target.directory.responded(self._target.name)
+                self._routing_state.route_directory.on_database_responded(self._routing_state.name)
             self._finish(outcome)
 
     async def _clean_up(self) -> None:
-        if self._silence_report_timer is not None:
-            self._silence_report_timer.cancel()
-        if self._report is not None:
-            self._report.cancel()
-            await asyncio.gather(self._report, return_exceptions=True)
+        if self._unresponsive_primary_timer is not None:
+            self._unresponsive_primary_timer.cancel()
+        if self._unresponsive_primary_report_task is not None:
+            self._unresponsive_primary_report_task.cancel()
+            await asyncio.gather(self._unresponsive_primary_report_task, return_exceptions=True)
 
     # Retries
 
@@ -247,9 +256,9 @@ class QueryRequest(abc.ABC):
 
         Keep the previous route if the lookup fails, or if the name now belongs to a different database.
         """
-        name = self._target.name
+        name = self._routing_state.name
         try:
-            route = await self._target.directory.route(name)
+            route = await self._routing_state.route_directory.get_route(name)
         except (
             Unavailable,
             OutcomeUnknown,
@@ -260,37 +269,39 @@ class QueryRequest(abc.ABC):
             self._route = route
             return
         self._last_error = DatabaseNotFound(name, route.database_id)
-        if not self._is_transient(self._last_error):
+        if not self._is_transient_error(self._last_error):
             raise self._last_error
 
     def _send(self, actor: str, *, repeated: bool = False) -> Coroutine[object, object, Answer | Failure]:
-        self._attempts += 1
+        self._attempt_count += 1
         if self._route is not None and actor == self._route.primary:
-            self._schedule_silence_reports(self._loop.time())
+            self._schedule_unresponsive_primary_reports(self._loop.time())
         left = self._seconds_left()
         query = msgspec.structs.replace(self._query, seconds=left, repeated=repeated)
-        return self._target.transport.ask(actor, query, left)
+        return self._routing_state.transport.send_query(actor, query, left)
 
-    def _is_transient(self, error: Error) -> bool:
+    def _is_transient_error(self, error: Error) -> bool:
         """Return whether an error is temporary, so that the query can be retried on the actor that rejected it."""
         if isinstance(error, _ERRORS_RETRIED_BRIEFLY):
             # The time counts from the first such error, because a slow start may have used it up otherwise.
-            self._retry_briefly_until = (
-                self._retry_briefly_until or self._loop.time() + limits.CONFIRM_SECONDS
+            self._brief_retry_deadline = (
+                self._brief_retry_deadline or self._loop.time() + limits.CONFIRM_SECONDS
             )
-            return self._loop.time() < self._retry_briefly_until
+            return self._loop.time() < self._brief_retry_deadline
         return isinstance(error, _ERRORS_RETRIED_UNTIL_DEADLINE)
 
     async def _back_off(self, failures: int) -> None:
         """Wait before the next attempt. Raise the timeout error if no time would be left for it."""
-        seconds = RETRY.delay(failures, machine.here.random())
+        seconds = RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
         if self._seconds_left() <= seconds:
             raise self._timeout_error()
         if isinstance(
             self._last_error, _ERRORS_REPORTED_AS_TIMEOUT
         ):  # the database may have hibernated or moved
             self._was_unreachable = True
-            await self._target.directory.await_change(self._target.name, self._route, seconds)
+            await self._routing_state.route_directory.wait_for_route_change(
+                self._routing_state.name, self._route, seconds
+            )
         else:
             await asyncio.sleep(seconds)
 
@@ -303,27 +314,29 @@ class QueryRequest(abc.ABC):
         return self._unreachable_error(reason, f"{SEE_STATUS_ADVICE}, then try again.")
 
     def _unreachable_error(self, reason: str, advice: str = "") -> Unreachable:
-        return Unreachable(f"database {self._target.name!r}", reason, advice)
+        return Unreachable(f"database {self._routing_state.name!r}", reason, advice)
 
     @property
     def _deadline(self) -> float:
-        return self._began + self._query.seconds
+        return self._started_at_loop_time + self._query.seconds
 
     def _seconds_left(self) -> float:
         return max(0.0, self._deadline - self._loop.time())
 
     # Failure detection
 
-    def _schedule_silence_reports(self, since: float) -> None:
+    def _schedule_unresponsive_primary_reports(self, since: float) -> None:
         """Periodically report the primary to the registry as unresponsive, until this request gets a response."""
-        if self._silence_report_timer is None:
-            self._silence_report_timer = self._loop.call_at(
-                since + limits.PRIMARY_MISSING_SECONDS, self._report_silent_primary
+        if self._unresponsive_primary_timer is None:
+            self._unresponsive_primary_timer = self._loop.call_at(
+                since + limits.PRIMARY_UNRESPONSIVE_SECONDS, self._report_unresponsive_primary
             )
 
-    def _report_silent_primary(self) -> None:
-        self._silence_report_timer = self._loop.call_later(
-            limits.PRIMARY_MISSING_SECONDS, self._report_silent_primary
+    def _report_unresponsive_primary(self) -> None:
+        self._unresponsive_primary_timer = self._loop.call_later(
+            limits.PRIMARY_UNRESPONSIVE_SECONDS, self._report_unresponsive_primary
         )
-        if self._report is None or self._report.done():
-            self._report = self._loop.create_task(self._target.directory.missed(self._target.name))
+        if self._unresponsive_primary_report_task is None or self._unresponsive_primary_report_task.done():
+            self._unresponsive_primary_report_task = self._loop.create_task(
+                self._routing_state.route_directory.report_unresponsive_primary(self._routing_state.name)
+            )

@@ -9,15 +9,17 @@ from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Cancelled
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Query
-from raylite.policies.sql.hints import SpeedHints, looks_like_read
+from raylite.policies.sql.hints import FastStatementCache, looks_like_read
 from raylite.router.query.ports import Reply, RouteDirectory, Transport
-from raylite.router.query.read import ReadRequest, read_directly
-from raylite.router.query.request import DatabaseTarget, QueryRequest
+from raylite.router.query.read import ReadRequest, try_read_on_calling_thread
+from raylite.router.query.request import DatabaseRoutingState, QueryRequest
 from raylite.router.query.write import WritePermit, WriteRequest
 
 
 class Router:
-    """Routes the queries for one database. Except for `read`, all methods must be called on one event loop.
+    """Routes the queries for one database.
+
+    Except for `try_read_on_calling_thread`, all methods must be called on one event loop.
 
     Attributes:
         name: The database's name.
@@ -35,9 +37,9 @@ class Router:
     ) -> None:
         self.name, self.region, self.config = name, region, config
         self._transport, self._directory = transport, directory
-        self._target = DatabaseTarget(name, transport, directory, SpeedHints())
+        self._routing_state = DatabaseRoutingState(name, transport, directory, FastStatementCache())
 
-    async def ask(self, query: Query, permit: WritePermit | None = None) -> Reply:
+    async def run_query(self, query: Query, permit: WritePermit | None = None) -> Reply:
         """Run a query within `query.seconds`. An error that an actor reports is returned as a `Failure`.
 
         If the calling task is cancelled, a write may still take effect.
@@ -50,27 +52,27 @@ class Router:
             OutcomeUnknown: A write may have taken effect. A read never raises this error.
             Error: No actor responded, and nothing was applied.
         """
-        request = self.begin(query, permit)
+        request = self.start_query(query, permit)
         try:
             return await request.reply
         except asyncio.CancelledError:
-            await request.abandon()
+            await request.cancel_and_stop_retries()
             raise
 
-    def begin(self, query: Query, permit: WritePermit | None = None) -> QueryRequest:
+    def start_query(self, query: Query, permit: WritePermit | None = None) -> QueryRequest:
         """Start a query on the read path or the write path, and return the request without waiting for its reply."""
         request: QueryRequest
         needs_writer = query.transaction or query.key
         if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
-            request = ReadRequest(query, self._target, permit)
-        elif permit is None or permit.use():
-            request = WriteRequest(query, self._target)
+            request = ReadRequest(query, self._routing_state, permit)
+        elif permit is None or permit.try_claim():
+            request = WriteRequest(query, self._routing_state)
         else:
             raise Cancelled("the query")
         request.start()
         return request
 
-    def read(self, query: Query, seen: Bookmark | None, *, waits: bool) -> Reply | None:
+    def try_read_on_calling_thread(self, query: Query, seen: Bookmark | None, *, waits: bool) -> Reply | None:
         """Try to run a read on the calling thread. Only SQL that was fast when it last ran is eligible.
 
         The thread reads the nearest replica's file if the file is on this node. Otherwise it uses a blocking socket.
@@ -81,9 +83,9 @@ class Router:
             waits: Whether the thread may block on a socket. A thread that runs an event loop must not.
 
         Returns:
-            The reply, or None if the caller must use `ask`.
+            The reply, or None if the caller must use `run_query`.
         """
-        return read_directly(query, self._target, self.region, seen, may_block=waits)
+        return try_read_on_calling_thread(query, self._routing_state, self.region, seen, may_block=waits)
 
     def transport_and_directory(self) -> tuple[Transport, RouteDirectory]:
         """Return the router's current `Transport` and `RouteDirectory`.
@@ -95,12 +97,17 @@ class Router:
 
     async def nearest_actors(self) -> list[str]:
         """Return the actors of the primary and all usable replicas, nearest first."""
-        return (await self._directory.route(self.name)).nearest
+        return (await self._directory.get_route(self.name)).actors_nearest_first
 
     async def primary(self) -> str:
         """Return the actor name of the database's primary."""
-        return (await self._directory.route(self.name)).primary
+        return (await self._directory.get_route(self.name)).primary
 
-    async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
-        """Send one request of an export or import to an actor, without retries. See `Transport.request`."""
-        return await self._transport.request(actor, request, seconds)
+    async def send_transfer_request(
+        self, actor: str, request: TransferRequest, seconds: float
+    ) -> TransferReply | None:
+        """Send one request of an export or import to an actor, without retries.
+
+        See `Transport.send_transfer_request`.
+        """
+        return await self._transport.send_transfer_request(actor, request, seconds)

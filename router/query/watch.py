@@ -15,14 +15,14 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.errors import NoQuorum, Overloaded, Unreachable
-from raylite.policies.query import Answer, Mode, Query, Watch, from_failure
-from raylite.router.query.request import RETRY
+from raylite.policies.query import Answer, Mode, Query, Watch, error_from_failure
+from raylite.router.query.request import RETRY_BACKOFF
 from raylite.router.query.router import Router
 
 _TRANSIENT_ERRORS: Final = (NoQuorum, Overloaded, Unreachable)
 
 
-async def poll(router: Router, query: Query) -> tuple[Answer, int]:
+async def send_long_poll(router: Router, query: Query) -> tuple[Answer, int]:
     """Send one long poll, and return its response and the number of attempts.
 
     Raises:
@@ -32,16 +32,16 @@ async def poll(router: Router, query: Query) -> tuple[Answer, int]:
     deadline, attempts = boottime() + query.seconds, 0
     for failures in count():
         try:
-            reply = await router.ask(query)
+            reply = await router.run_query(query)
             attempts += reply.attempts
             if isinstance(reply.answer, Answer):
                 return reply.answer, attempts
-            raise from_failure(reply.answer)
+            raise error_from_failure(reply.answer)
         except (
             _TRANSIENT_ERRORS
         ):  # a read gives up early on overload or a lost quorum, but a watcher has time
-            pause = RETRY.delay(failures, machine.here.random())
-            if (left := deadline - boottime() - pause) < limits.RETRY_SECONDS:
+            pause = RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
+            if (left := deadline - boottime() - pause) < limits.RETRY_DELAY_SECONDS:
                 raise
         await asyncio.sleep(pause)
         query = replace(query, seconds=left)
@@ -80,10 +80,10 @@ async def wait_for_commit(
     """
     until, retry = boottime() + seconds, retry_seconds or router.config.query_seconds
     while True:
-        wait = max(0.0, min(until - boottime(), limits.WATCH_POLL_SECONDS))
+        wait = max(0.0, min(until - boottime(), limits.LIVE_QUERY_LONG_POLL_SECONDS))
         query = Query(
             database_id, Mode.RUN, (), "", wait + retry, primary, watch=Watch(after, b"", wait, retry)
         )
-        answer, _ = await poll(router, query)
+        answer, _ = await send_long_poll(router, query)
         if answer.seen > after or boottime() >= until:
             return answer.seen

@@ -32,18 +32,18 @@ from raylite.policies.errors import (
     StatementError,
     TransactionLost,
 )
-from raylite.policies.query import KEY_BYTES, Answer, Failure, Mode, Query, from_failure
-from raylite.policies.retry import RetryEvent, RetryState
+from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Failure, Mode, Query, error_from_failure
+from raylite.policies.retry import AttemptEvent, WriteAttemptState
 from raylite.router.query.ports import Route
 from raylite.router.query.request import (
     SEE_STATUS_ADVICE,
     SHUTDOWN_REASON,
-    DatabaseTarget,
+    DatabaseRoutingState,
     QueryRequest,
-    query_numbers,
+    query_id_counter,
 )
 
-FINAL_ERRORS: Final = (
+NON_RETRYABLE_WRITE_ERRORS: Final = (
     StatementError,
     NotAllowed,
     LimitExceeded,
@@ -63,19 +63,19 @@ The primary would return the same error for the same idempotency key.
 class WritePermit:
     """A one-time permission to send a query as a write, which the calling thread can revoke if it gives up.
 
-    The first of `use` and `revoke` succeeds, and the other fails.
+    The first of `try_claim` and `revoke` succeeds, and the other fails.
     """
 
     def __init__(self) -> None:
-        self._taken = threading.Lock()
+        self._claim_lock = threading.Lock()
 
-    def use(self) -> bool:
+    def try_claim(self) -> bool:
         """Claim the right to send the query as a write. Return False if the permit was already revoked."""
-        return self._taken.acquire(blocking=False)
+        return self._claim_lock.acquire(blocking=False)
 
     def revoke(self) -> bool:
         """Prevent the query from ever being sent as a write. Return False if it is too late for that."""
-        return self._taken.acquire(blocking=False)
+        return self._claim_lock.acquire(blocking=False)
 
 
 class WriteRequest(QueryRequest):
@@ -84,36 +84,39 @@ class WriteRequest(QueryRequest):
     A query that already has a key is a retry of a write whose outcome is unknown.
     """
 
-    _state = RetryState.NOT_APPLIED
+    _retry_state = WriteAttemptState.NOT_APPLIED
     _in_doubt_reason = "the response to an earlier attempt at this write was lost"
     _awaited_actor = ""
 
-    def __init__(self, query: Query, destination: DatabaseTarget) -> None:
+    def __init__(self, query: Query, destination: DatabaseRoutingState) -> None:
         key, since = query.key, query.since
         if key:
-            self._state = RetryState.IN_DOUBT
+            self._retry_state = WriteAttemptState.IN_DOUBT
         elif query.mode is Mode.COMMIT or not (query.transaction or query.mode is Mode.SCRIPT):
-            key, since = machine.here.token(KEY_BYTES), max(destination.newest, query.bookmark)
-        number = query.number or next(query_numbers)
+            key, since = (
+                machine.current_machine.secure_random_bytes(IDEMPOTENCY_KEY_BYTES),
+                max(destination.newest_bookmark, query.bookmark),
+            )
+        number = query.number or next(query_id_counter)
         query = msgspec.structs.replace(query, key=key, since=since, number=number, expect_read=False)
         super().__init__(query, destination)
 
     def _choose_first_actor(self, route: Route) -> str:
         return route.primary
 
-    async def _retry(self) -> Answer | Failure:
+    async def _retry_until_response(self) -> Answer | Failure:
         if self._first_attempt is not None:
             assert self._route is not None, "the first attempt used this route"
-            self._schedule_silence_reports(self._began)
-            if (answer := await self._attempt(self._route.primary, self._first_attempt)) is not None:
+            self._schedule_unresponsive_primary_reports(self._started_at_loop_time)
+            if (answer := await self._wait_for_attempt(self._route.primary, self._first_attempt)) is not None:
                 return answer
             await self._back_off(0)
         for failures in count(self._first_attempt is not None):
             await self._refresh_route()
             if self._route is not None and self._seconds_left():
                 primary = self._route.primary
-                sending = self._send(primary, repeated=self._state is RetryState.IN_DOUBT)
-                if (answer := await self._attempt(primary, sending)) is not None:
+                sending = self._send(primary, repeated=self._retry_state is WriteAttemptState.IN_DOUBT)
+                if (answer := await self._wait_for_attempt(primary, sending)) is not None:
                     return answer
             await self._back_off(failures)
         raise AssertionError("unreachable: the deadline ends the loop")
@@ -122,44 +125,48 @@ class WriteRequest(QueryRequest):
         try:
             await super()._refresh_route()
         except Error as error:  # the database was deleted, or this process has disconnected
-            if self._state is RetryState.IN_DOUBT:
-                raise self._unknown(self._in_doubt_reason) from error
+            if self._retry_state is WriteAttemptState.IN_DOUBT:
+                raise self._outcome_unknown_error(self._in_doubt_reason) from error
             raise
 
-    async def _attempt(self, actor: str, response: Awaitable[Answer | Failure]) -> Answer | Failure | None:
+    async def _wait_for_attempt(
+        self, actor: str, response: Awaitable[Answer | Failure]
+    ) -> Answer | Failure | None:
         """Wait for the response to one attempt at the write.
 
         Return the final response, return None to retry, or raise the final error.
         """
-        self._state, self._awaited_actor = self._state.after(RetryEvent.SENT), actor
+        self._retry_state, self._awaited_actor = self._retry_state.next_state(AttemptEvent.SENT), actor
         try:
             outcome: Answer | Failure | Error = await response
         except Error as raised:
             outcome = raised
         self._awaited_actor = ""
         if isinstance(outcome, Answer):
-            self._state = self._state.after(RetryEvent.ANSWERED)
+            self._retry_state = self._retry_state.next_state(AttemptEvent.ANSWERED)
             return outcome
 
-        error = from_failure(outcome) if isinstance(outcome, Failure) else outcome
+        error = error_from_failure(outcome) if isinstance(outcome, Failure) else outcome
         if isinstance(error, OutcomeUnknown):
-            self._state = self._state.after(RetryEvent.LOST)
-            self._in_doubt_reason = error.reason if error.database == self._target.name else error.summary
+            self._retry_state = self._retry_state.next_state(AttemptEvent.LOST)
+            self._in_doubt_reason = (
+                error.reason if error.database == self._routing_state.name else error.summary
+            )
             retry = bool(self._query.key or self._query.transaction)
             if not retry and isinstance(error, NoReply):
-                raise self._unknown(error.summary) from error
-        elif isinstance(error, FINAL_ERRORS):
-            self._state, retry = self._state.after(RetryEvent.ANSWERED), False
+                raise self._outcome_unknown_error(error.summary) from error
+        elif isinstance(error, NON_RETRYABLE_WRITE_ERRORS):
+            self._retry_state, retry = self._retry_state.next_state(AttemptEvent.ANSWERED), False
         else:
-            self._state = self._state.after(RetryEvent.REJECTED)
-            retry = self._is_transient(error)
-            if isinstance(error, KeyForgotten) and self._state is RetryState.NOT_APPLIED:
+            self._retry_state = self._retry_state.next_state(AttemptEvent.REJECTED)
+            retry = self._is_transient_error(error)
+            if isinstance(error, KeyForgotten) and self._retry_state is WriteAttemptState.NOT_APPLIED:
                 # No attempt has run, so the primary needs to search for the key only from this bookmark on.
                 retry = True
                 if isinstance(outcome, Failure):
                     self._query = msgspec.structs.replace(self._query, since=outcome.bookmark)
-            if not retry and self._state is RetryState.IN_DOUBT:
-                raise self._unknown(self._in_doubt_reason) from error
+            if not retry and self._retry_state is WriteAttemptState.IN_DOUBT:
+                raise self._outcome_unknown_error(self._in_doubt_reason) from error
 
         if retry:
             self._last_error = error
@@ -169,25 +176,25 @@ class WriteRequest(QueryRequest):
         raise error
 
     def _timeout_error(self) -> Error:
-        if not self._state.is_uncertain:
+        if not self._retry_state.is_outcome_unknown:
             return super()._timeout_error()
-        error = self._unknown(f"{self._in_doubt_reason}. {SEE_STATUS_ADVICE}")
+        error = self._outcome_unknown_error(f"{self._in_doubt_reason}. {SEE_STATUS_ADVICE}")
         error.__cause__ = self._last_error
         return error
 
-    def _overdue_error(self) -> Error:
+    def _deadline_exceeded_error(self) -> Error:
         if not self._awaited_actor:
             return self._timeout_error()
-        return self._unknown(
+        return self._outcome_unknown_error(
             f"{self._awaited_actor} did not respond within {self._query.seconds:g} s. {SEE_STATUS_ADVICE}"
         )
 
     def _shutdown_error(self) -> Error:
         return (
-            self._unknown(SHUTDOWN_REASON)
-            if self._state.is_uncertain
+            self._outcome_unknown_error(SHUTDOWN_REASON)
+            if self._retry_state.is_outcome_unknown
             else self._unreachable_error(SHUTDOWN_REASON)
         )
 
-    def _unknown(self, reason: str) -> OutcomeUnknown:
-        return OutcomeUnknown(self._target.name, reason)
+    def _outcome_unknown_error(self, reason: str) -> OutcomeUnknown:
+        return OutcomeUnknown(self._routing_state.name, reason)

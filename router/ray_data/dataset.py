@@ -16,10 +16,10 @@ from ray.data.datasource import Datasource, ReadTask
 
 from raylite.policies.query import Value
 from raylite.router.client import api
-from raylite.router.ray_data.partitions import Column, ColumnKind, PartitionQuery, ReadPlan, read
+from raylite.router.ray_data.partitions import Column, ColumnKind, PartitionQuery, ReadPlan, read_partition
 
 _ARROW_TYPES: Final[dict[ColumnKind, Any]] = {
-    ColumnKind.NOTHING: pa.null(),
+    ColumnKind.NULL: pa.null(),
     ColumnKind.INTEGER: pa.int64(),
     ColumnKind.REAL: pa.float64(),
     ColumnKind.TEXT: pa.string(),
@@ -44,25 +44,27 @@ class ReadPlanDatasource(Datasource):
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
         """Return one Ray read task for each partition of the `ReadPlan`."""
-        return [self._task(part) for part in self._plan.parts]
+        return [self._build_read_task(part) for part in self._plan.partitions]
 
-    def _task(self, part: PartitionQuery) -> ReadTask:
+    def _build_read_task(self, part: PartitionQuery) -> ReadTask:
         metadata = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
-        return ReadTask(partial(_read_part, self._plan, part), metadata)
+        return ReadTask(partial(_read_partition_as_tables, self._plan, part), metadata)
 
 
-def dataset(plan: ReadPlan, options: dict[str, Any]) -> ray.data.Dataset:
+def dataset_from_plan(plan: ReadPlan, options: dict[str, Any]) -> ray.data.Dataset:
     """Return a Ray Dataset that reads the partitions of a `ReadPlan`.
 
     `options` are passed to `ray.data.read_datasource`.
     """
     made: ray.data.Dataset = ray.data.read_datasource(  # pyright: ignore[reportUnknownMemberType]
-        ReadPlanDatasource(plan), override_num_blocks=len(plan.parts), **options
+        ReadPlanDatasource(plan), override_num_blocks=len(plan.partitions), **options
     )
     return made
 
 
-def table(columns: tuple[Column, ...] | None, names: list[Value], rows: list[list[Value]]) -> pa.Table:
+def rows_to_arrow_table(
+    columns: tuple[Column, ...] | None, names: list[Value], rows: list[list[Value]]
+) -> pa.Table:
     """Convert rows to an Arrow table, with the plan's column types if it has any, and otherwise inferred types."""
     found = list(zip(*rows, strict=True)) or [()] * len(names)
     types = [None] * len(names) if columns is None else [_ARROW_TYPES[one.kind] for one in columns]
@@ -70,6 +72,6 @@ def table(columns: tuple[Column, ...] | None, names: list[Value], rows: list[lis
     return pa.Table.from_arrays(arrays, [str(one) for one in names])
 
 
-def _read_part(plan: ReadPlan, part: PartitionQuery) -> Iterable[pa.Table]:
-    names, *rows = read(plan, part, api.connect(plan.database, region=part.region or None))
-    return [table(plan.columns, names, rows)]
+def _read_partition_as_tables(plan: ReadPlan, part: PartitionQuery) -> Iterable[pa.Table]:
+    names, *rows = read_partition(plan, part, api.connect(plan.database, region=part.region or None))
+    return [rows_to_arrow_table(plan.columns, names, rows)]

@@ -13,18 +13,18 @@ from ray.data.datasource import Datasink, WriteResult
 from raylite.router.client import api
 from raylite.router.features.files.tables.arrow_batches import ArrowSource
 from raylite.router.features.files.tables.batches import ColumnBatch
-from raylite.router.ray_data.staging import Receipt, Staging
+from raylite.router.ray_data.staging import StagedRowsReceipt, StagingTable
 
 
 class StagingSink(Datasink[str]):
     """A Ray datasink that stores the blocks of each write task in a staging table.
 
-    After the write, the driver's instance holds the `Receipt` of each task.
+    After the write, the driver's instance holds the `StagedRowsReceipt` of each task.
     """
 
-    def __init__(self, database: str, staging: Staging) -> None:
-        self._database, self._staging = database, staging
-        self.receipts: list[Receipt] = []
+    def __init__(self, database: str, staging: StagingTable) -> None:
+        self._database, self._staging_table = database, staging
+        self.task_receipts: list[StagedRowsReceipt] = []
 
     def get_name(self) -> str:
         """Return the name that Ray's progress bars and dashboard show."""
@@ -32,19 +32,21 @@ class StagingSink(Datasink[str]):
 
     def write(self, blocks: Iterable[Block], ctx: Any) -> str:
         """Store a task's blocks in the staging table. Return the receipt as JSON, because Ray puts it in a column."""
-        source = ArrowSource(self._staging.target, self._staging.options)
+        source = ArrowSource(self._staging_table.target_table, self._staging_table.options)
         batches = (batch for block in blocks for batch in _block_to_batches(source, block))
-        receipt = self._staging.stage(api.connect(self._database), batches)
-        receipt.notes.update(source.notes)
+        receipt = self._staging_table.stage_batches(api.connect(self._database), batches)
+        receipt.user_notes.update(source.user_notes)
         return msgspec.json.encode(receipt).decode()
 
     def on_write_complete(self, write_result: WriteResult[str]) -> None:
-        """Save the `Receipt` that each successful write task returned."""
-        self.receipts = [msgspec.json.decode(one, type=Receipt) for one in write_result.write_returns]
+        """Save the `StagedRowsReceipt` that each successful write task returned."""
+        self.task_receipts = [
+            msgspec.json.decode(one, type=StagedRowsReceipt) for one in write_result.write_returns
+        ]
 
 
 def _block_to_batches(source: ArrowSource, block: Block) -> Iterator[ColumnBatch]:
     if isinstance(block, pd.DataFrame):  # Ray's conversion to Arrow would change values of mixed types
-        return source.from_pandas(block.reset_index(drop=True))
+        return source.batches_from_pandas(block.reset_index(drop=True))
     table = BlockAccessor.for_block(block).to_arrow()
-    return source.from_stream(table.schema, [table], None)
+    return source.batches_from_stream(table.schema, [table], None)

@@ -14,8 +14,8 @@ from raylite.policies.errors import DatabaseNotFound, Error
 from raylite.policies.query import Mode, Query, Rows, Statement, Value
 from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.router.admin.matching import (
-    blocking,
-    count_matches,
+    count_matching_databases,
+    iterate_blocking,
     map_databases,
     matching_databases,
     with_retries,
@@ -26,30 +26,33 @@ from raylite.router.execution.session_order import SessionAsker
 from raylite.router.ray_data.schema import FanOutSummary, check_distinct_column_names
 
 CHUNK_BYTES: Final = 4 << 20
-"""The maximum size of the encoded rows in one `Chunk`, unless a single row is larger.
+"""The maximum size of the encoded rows in one `EncodedResultChunk`, unless a single row is larger.
 
 Decoded rows take several times as much memory.
 """
-TASK_CONCURRENCY: Final = 4
+CONCURRENT_QUERIES_PER_TASK: Final = 4
 """The number of databases that one task queries at a time. The task holds the whole result of each."""
-TASK_DATABASES: Final = 16
+MIN_DATABASES_PER_TASK: Final = 16
 """The minimum number of databases for each task, because a task may have to start a worker process."""
 
 
-class FanOut(msgspec.Struct, frozen=True):
+class FanOutQuery(msgspec.Struct, frozen=True):
     """A query to run on every database whose name matches a pattern. `seconds` is the timeout on one database."""
 
-    pattern: str
+    database_name_pattern: str
     statement: Statement
     seconds: float
-    skip_failed: bool = False
+    skip_failed_databases: bool = False
 
 
-class NameRange(msgspec.Struct, frozen=True):
-    """The database names that sort after `after`, up to and including `last`. None means no upper bound."""
+class DatabaseNameRange(msgspec.Struct, frozen=True):
+    """The database names that sort after `start_exclusive`, up to and including `end_inclusive`.
 
-    after: str
-    last: str | None
+    None means no upper bound.
+    """
+
+    start_exclusive: str
+    end_inclusive: str | None
 
 
 class DatabaseRows(msgspec.Struct, frozen=True, array_like=True):
@@ -60,55 +63,59 @@ class DatabaseRows(msgspec.Struct, frozen=True, array_like=True):
     rows: list[tuple[Value, ...]]
 
 
-class Chunk(msgspec.Struct, frozen=True):
+class EncodedResultChunk(msgspec.Struct, frozen=True):
     """One output of a read task: an encoded `FanOutSummary`, and an encoded list of `DatabaseRows`."""
 
-    summary: bytes
-    pieces: bytes
+    encoded_summary: bytes
+    encoded_rows: bytes
 
 
-async def split(pattern: str, parallelism: int) -> list[NameRange]:
+async def split_into_name_ranges(pattern: str, parallelism: int) -> list[DatabaseNameRange]:
     """Split the database names into at most `parallelism` ranges, each with about equally many that match.
 
     Raises:
         ParameterError: No database matches.
     """
-    total = await count_matches(pattern)
-    tasks = max(1, min(parallelism, total // TASK_DATABASES))
+    total = await count_matching_databases(pattern)
+    tasks = max(1, min(parallelism, total // MIN_DATABASES_PER_TASK))
     found: set[str] = set()
     for index in range(1, tasks):
         page = await api.database_page(pattern, "", 1, total * index // tasks - 1)
         found.update(entry.name for entry in page.entries)
     bounds = sorted(found)
-    return [NameRange(after, last) for after, last in zip(["", *bounds], [*bounds, None], strict=True)]
+    return [
+        DatabaseNameRange(after, last) for after, last in zip(["", *bounds], [*bounds, None], strict=True)
+    ]
 
 
-def read(fan_out: FanOut, names: NameRange) -> Generator[Chunk]:
+def query_name_range(fan_out: FanOutQuery, names: DatabaseNameRange) -> Generator[EncodedResultChunk]:
     """Query the databases in a range of names, and yield their rows as chunks. The last chunk may have no rows.
 
     A failure is recorded in the summary. It ends the range, unless `fan_out.skip_failed` is set.
     """
     summary, pieces, size = FanOutSummary(), list[msgspec.Raw](), 0
-    entries = matching_databases(fan_out.pattern, names.after, names.last)
+    entries = matching_databases(fan_out.database_name_pattern, names.start_exclusive, names.end_inclusive)
     with closing(
-        blocking(map_databases(entries, partial(_query_database, fan_out), TASK_CONCURRENCY))
+        iterate_blocking(
+            map_databases(entries, partial(_query_database, fan_out), CONCURRENT_QUERIES_PER_TASK)
+        )
     ) as results:
         for database, result in results:
             if isinstance(result, DatabaseNotFound):
                 continue
             if isinstance(result, Error):
                 summary.add_failure(database, result)
-                if fan_out.skip_failed:
+                if fan_out.skip_failed_databases:
                     continue
                 break
             summary.add_rows(database, result.columns, result.rows)
             for piece in _encode_rows(database, result.columns, result.rows):
                 if pieces and size + len(piece) > CHUNK_BYTES:
-                    yield _build_chunk(summary, pieces)
+                    yield _encode_result_chunk(summary, pieces)
                     summary, pieces, size = FanOutSummary(), [], 0
                 pieces.append(msgspec.Raw(piece))
                 size += len(piece)
-    yield _build_chunk(summary, pieces)
+    yield _encode_result_chunk(summary, pieces)
 
 
 def decode_rows(encoded: bytes) -> list[DatabaseRows]:
@@ -116,16 +123,16 @@ def decode_rows(encoded: bytes) -> list[DatabaseRows]:
     return msgspec.msgpack.decode(encoded, type=list[DatabaseRows])
 
 
-async def _query_database(fan_out: FanOut, entry: DatabaseEntry) -> tuple[str, Rows | Error]:
+async def _query_database(fan_out: FanOutQuery, entry: DatabaseEntry) -> tuple[str, Rows | Error]:
     # The server enforces `only_reads`. A read at the primary is current, and starts no on-demand replica.
     query = Query(
         entry.database_id, Mode.RUN, (fan_out.statement,), "", fan_out.seconds, primary=True, only_reads=True
     )
-    session = (await api.open_entry(entry)).with_session(ALWAYS_PRIMARY).asker
+    session = (await api.open_catalogue_entry(entry)).with_session(ALWAYS_PRIMARY).asker
     assert isinstance(session, SessionAsker)
 
     async def attempt() -> Rows:
-        rows = answer_or_raise(await session.router.ask(query)).answer.results[0]
+        rows = answer_or_raise(await session.router.run_query(query)).answer.results[0]
         check_distinct_column_names(rows.columns)
         return rows
 
@@ -149,5 +156,5 @@ def _encode_rows(database: str, columns: tuple[str, ...], rows: list[tuple[Value
         yield from _encode_rows(database, columns, rows[start : start + step])
 
 
-def _build_chunk(summary: FanOutSummary, pieces: Sequence[msgspec.Raw]) -> Chunk:
-    return Chunk(msgspec.msgpack.encode(summary), msgspec.msgpack.encode(pieces))
+def _encode_result_chunk(summary: FanOutSummary, pieces: Sequence[msgspec.Raw]) -> EncodedResultChunk:
+    return EncodedResultChunk(msgspec.msgpack.encode(summary), msgspec.msgpack.encode(pieces))

@@ -17,8 +17,8 @@ from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
 from raylite.policies.query import Value
-from raylite.router.ray_data.dataset import table
-from raylite.router.ray_data.fan_out import FanOut, NameRange, decode_rows, read
+from raylite.router.ray_data.dataset import rows_to_arrow_table
+from raylite.router.ray_data.fan_out import DatabaseNameRange, FanOutQuery, decode_rows, query_name_range
 from raylite.router.ray_data.partitions import Column
 from raylite.router.ray_data.schema import FanOutSummary
 
@@ -26,13 +26,13 @@ from raylite.router.ray_data.schema import FanOutSummary
 class FanOutSource(Datasource):
     """A Ray datasource that queries many databases, with one read task for each range of database names."""
 
-    def __init__(self, fan_out: FanOut, ranges: Sequence[NameRange]) -> None:
+    def __init__(self, fan_out: FanOutQuery, ranges: Sequence[DatabaseNameRange]) -> None:
         super().__init__()  # type: ignore[no-untyped-call] # Ray leaves it untyped
-        self._fan_out, self._ranges = fan_out, ranges
+        self._fan_out_query, self._database_name_ranges = fan_out, ranges
 
     def get_name(self) -> str:
         """Return the name that Ray's progress bars and dashboard show."""
-        return f"raylite {self._fan_out.pattern}"
+        return f"raylite {self._fan_out_query.database_name_pattern}"
 
     def estimate_inmemory_data_size(self) -> int | None:
         """Return None, because the size is unknown."""
@@ -41,11 +41,14 @@ class FanOutSource(Datasource):
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
         """Return one Ray read task for each range of database names."""
         metadata = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
-        return [ReadTask(partial(read_chunks, self._fan_out, names), metadata) for names in self._ranges]
+        return [
+            ReadTask(partial(read_chunks, self._fan_out_query, names), metadata)
+            for names in self._database_name_ranges
+        ]
 
 
 def execute(
-    fan_out: FanOut, ranges: Sequence[NameRange], options: dict[str, Any]
+    fan_out: FanOutQuery, ranges: Sequence[DatabaseNameRange], options: dict[str, Any]
 ) -> tuple[ray.data.Dataset, FanOutSummary]:
     """Run the query on all ranges of databases as Ray tasks.
 
@@ -61,20 +64,22 @@ def execute(
     return chunks, summary
 
 
-def typed(
+def to_typed_dataset(
     chunks: ray.data.Dataset, columns: tuple[Column, ...], rows: int, options: dict[str, Any]
 ) -> ray.data.Dataset:
     """Convert a dataset of encoded result chunks to a dataset of rows with the given columns and types."""
     if not rows:  # a dataset without blocks would have no schema
-        empty: ray.data.Dataset = ray.data.from_arrow(table(columns, [one.name for one in columns], []))
+        empty: ray.data.Dataset = ray.data.from_arrow(
+            rows_to_arrow_table(columns, [one.name for one in columns], [])
+        )
         return empty
     return _map_blocks(chunks, partial(chunks_to_tables, columns), options)
 
 
-def read_chunks(fan_out: FanOut, names: NameRange) -> Iterator[pa.Table]:
+def read_chunks(fan_out: FanOutQuery, names: DatabaseNameRange) -> Iterator[pa.Table]:
     """Query one range of databases, and yield each encoded result chunk as a one-row Arrow table."""
-    for chunk in read(fan_out, names):
-        arrays = [pa.array([one], pa.large_binary()) for one in (chunk.summary, chunk.pieces)]
+    for chunk in query_name_range(fan_out, names):
+        arrays = [pa.array([one], pa.large_binary()) for one in (chunk.encoded_summary, chunk.encoded_rows)]
         yield pa.Table.from_arrays(arrays, ["summary", "pieces"])
 
 
@@ -92,7 +97,7 @@ def chunks_to_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[
                 [piece.database, *[None if at is None else row[at] for at in order]] for row in piece.rows
             ]
         if rows:
-            yield table(columns, [one.name for one in columns], rows)
+            yield rows_to_arrow_table(columns, [one.name for one in columns], rows)
 
 
 def _select_summaries(chunks: pa.Table) -> pa.Table:

@@ -16,8 +16,8 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
-from raylite.policies.query import OwnSql, Value
-from raylite.policies.sql.tokens import quoted
+from raylite.policies.query import InternalSqlText, Value
+from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.client.sync import Database, Past, Session
 
 Number = int | float
@@ -31,7 +31,7 @@ _CAST_ADVICE = "Use CAST in the query to give the column a single type."
 class ColumnKind(enum.StrEnum):
     """The common type of a column's values other than NULL."""
 
-    NOTHING = "null"
+    NULL = "null"
     INTEGER = "integer"
     REAL = "real"
     TEXT = "text"
@@ -39,12 +39,15 @@ class ColumnKind(enum.StrEnum):
 
 
 class Column(msgspec.Struct, frozen=True):
-    """A result column. `low` and `high` are the minimum and maximum of a numeric column, and otherwise None."""
+    """A result column.
+
+    `min_value` and `max_value` are the minimum and maximum of a numeric column, and otherwise None.
+    """
 
     name: str
     kind: ColumnKind
-    low: Number | None = None
-    high: Number | None = None
+    min_value: Number | None = None
+    max_value: Number | None = None
 
 
 class PartitionQuery(msgspec.Struct, frozen=True):
@@ -68,7 +71,7 @@ class ReadPlan(msgspec.Struct, frozen=True):
 
     database: str
     bookmark: str
-    parts: tuple[PartitionQuery, ...]
+    partitions: tuple[PartitionQuery, ...]
     columns: tuple[Column, ...] | None = None
 
 
@@ -103,7 +106,7 @@ def plan(
     return ReadPlan(database.name, bookmark, tuple(parts), columns)
 
 
-def read(plan: ReadPlan, part: PartitionQuery, database: Database) -> list[list[Value]]:
+def read_partition(plan: ReadPlan, part: PartitionQuery, database: Database) -> list[list[Value]]:
     """Read one partition from the nearest primary or replica. Return the column names, followed by the rows."""
     source: Session | Past = (
         database.with_session(plan.bookmark)
@@ -125,7 +128,7 @@ def _describe_columns(source: Past, inner: str, params: Sequence[Value]) -> tupl
     found: list[Column] = []
     for start in range(0, len(names), _COLUMNS_PER_STATEMENT):
         some = names[start : start + _COLUMNS_PER_STATEMENT]
-        facts = OwnSql(f"SELECT {', '.join(map(_summary_sql, some))} FROM ({inner})")
+        facts = InternalSqlText(f"SELECT {', '.join(map(_column_summary_sql, some))} FROM ({inner})")
         row = source.prepare(facts).bind(*params).raw()[0]
         found += [
             _column_from_summary(name, row[5 * index : 5 * index + 5]) for index, name in enumerate(some)
@@ -133,13 +136,13 @@ def _describe_columns(source: Past, inner: str, params: Sequence[Value]) -> tupl
     return tuple(found)
 
 
-def _summary_sql(name: str) -> str:
+def _column_summary_sql(name: str) -> str:
     """Return the SQL expressions that summarize one column's types and numeric range.
 
     They give the types of its minimum and maximum, its `_HAS_REAL_FLAG` and `_HAS_LARGE_INTEGER_FLAG` flags, and its
     lowest and highest number.
     """
-    it, exact = quoted(name), 1 << 53
+    it, exact = quote_identifier(name), 1 << 53
     number = f"CASE WHEN typeof({it}) IN ('integer', 'real') THEN {it} END"
     large = f"max(typeof({it}) = 'integer' AND {it} NOT BETWEEN -{exact} AND {exact})"
     kinds = f"max(typeof({it}) = 'real') * {_HAS_REAL_FLAG} + {large} * {_HAS_LARGE_INTEGER_FLAG}"
@@ -170,9 +173,11 @@ def _partition_column(columns: Sequence[Column], name: str) -> Column:
 
     Raise `ParameterError` if there is none to partition by.
     """
-    usable = [one for one in columns if one.kind in {ColumnKind.INTEGER, ColumnKind.REAL, ColumnKind.NOTHING}]
+    usable = [one for one in columns if one.kind in {ColumnKind.INTEGER, ColumnKind.REAL, ColumnKind.NULL}]
     usable = [
-        one for one in usable if one.low is None or math.isfinite(float(one.high or 0) - float(one.low))
+        one
+        for one in usable
+        if one.min_value is None or math.isfinite(float(one.max_value or 0) - float(one.min_value))
     ]
     found = [one for one in usable if name in {"", one.name}]
     if not found:
@@ -184,12 +189,12 @@ def _partition_column(columns: Sequence[Column], name: str) -> Column:
             "that contains only finite numbers",
             f"{remedy}. Alternatively, use parallelism=1.",
         )
-    return min(found, key=lambda one: one.low is None)
+    return min(found, key=lambda one: one.min_value is None)
 
 
 def partition_conditions(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]]]:
     """Return at most `count` SQL conditions with their parameters. Each row meets exactly one of them."""
-    it, cuts = quoted(column.name), _range_bounds(column, count)
+    it, cuts = quote_identifier(column.name), _range_bounds(column, count)
     if not cuts:
         return [("", ())]
     between = [(f"WHERE {it} >= ? AND {it} < ?", pair) for pair in pairwise(cuts)]
@@ -202,7 +207,7 @@ def partition_conditions(column: Column, count: int) -> list[tuple[str, tuple[Nu
 
 def _range_bounds(column: Column, count: int) -> list[Number]:
     """Return the values, in ascending order, that divide a column's range into at most `count` equal partitions."""
-    low, high = column.low, column.high
+    low, high = column.min_value, column.max_value
     if low is None or high is None:
         return []
     if isinstance(low, int) and isinstance(high, int):

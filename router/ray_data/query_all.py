@@ -12,8 +12,12 @@ from raylite.policies.query import Mode
 from raylite.router.client import api
 from raylite.router.execution.background import background
 from raylite.router.execution.conversion import Bindable
-from raylite.router.execution.parameters import checked_statement, sqlite_values, timeout_seconds
-from raylite.router.ray_data.fan_out import FanOut, split
+from raylite.router.execution.parameters import (
+    build_validated_statement,
+    resolve_timeout_seconds,
+    to_sqlite_values,
+)
+from raylite.router.ray_data.fan_out import FanOutQuery, split_into_name_ranges
 
 if TYPE_CHECKING:
     import ray.data
@@ -21,7 +25,8 @@ if TYPE_CHECKING:
 MAX_TASKS: Final = 64
 """The maximum number of read tasks of one `query_all`.
 
-Together with `TASK_CONCURRENCY`, this keeps the number of databases in use well below the default capacity of a host.
+Together with `CONCURRENT_QUERIES_PER_TASK`, this keeps the number of databases in use well below the default capacity
+of a host.
 """
 _MAX_FAILURES_IN_WARNING: Final = 5
 
@@ -79,28 +84,30 @@ def query_all(
         raise ParameterError(f"parallelism must be between 1 and {MAX_TASKS}, not {parallelism!r}")
     if not isinstance(database_column, str) or not database_column:
         raise ParameterError(f"database_column must be a column name, not {database_column!r}")
-    statement = checked_statement(Mode.RUN, sql, sqlite_values(params))
+    statement = build_validated_statement(Mode.RUN, sql, to_sqlite_values(params))
     config = api.settings().config
-    fan_out = FanOut(pattern, statement, timeout_seconds(timeout, config.query_seconds, config), skip_failed)
+    fan_out = FanOutQuery(
+        pattern, statement, resolve_timeout_seconds(timeout, config.query_seconds, config), skip_failed
+    )
     if api.is_local():
         raise NotAllowed(
             "calling `raylite.query_all` with `raylite.local()`",
             "Ray tasks cannot reach a local system. Use `raylite.init()` instead.",
         )
-    ranges = background.run(split(pattern, parallelism))
+    ranges = background.run(split_into_name_ranges(pattern, parallelism))
 
     from raylite.router.ray_data import fan_out_dataset  # noqa: PLC0415 - Ray Data is an extra, and slow to import
 
     chunks, summary = fan_out_dataset.execute(fan_out, ranges, options)
-    _raise_or_warn(summary.errors(), skip=skip_failed and bool(summary.columns))
-    return fan_out_dataset.typed(chunks, summary.schema(database_column), summary.rows, options)
+    _raise_or_warn_about_failures(summary.errors(), skip=skip_failed and bool(summary.columns))
+    return fan_out_dataset.to_typed_dataset(chunks, summary.schema(database_column), summary.rows, options)
 
 
 class _SkippedDatabases(RuntimeWarning):
     errors: Mapping[str, Error]
 
 
-def _raise_or_warn(errors: Mapping[str, Error], *, skip: bool) -> None:
+def _raise_or_warn_about_failures(errors: Mapping[str, Error], *, skip: bool) -> None:
     """Raise the error of the first database that failed, or with `skip`, warn about all failed databases."""
     if not errors:
         return

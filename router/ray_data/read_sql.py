@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raylite.router.client import api
 from raylite.router.client.sync import Database
 from raylite.router.execution.conversion import Bindable
-from raylite.router.execution.parameters import sqlite_values
+from raylite.router.execution.parameters import to_sqlite_values
 from raylite.router.ray_data.partitions import plan
 
 if TYPE_CHECKING:
@@ -57,10 +57,12 @@ def read_sql(
         print(orders.sum("qty"))
         ```
     """
-    from raylite.router.ray_data.dataset import dataset  # noqa: PLC0415 - Ray Data takes a second, and is an extra
+    from raylite.router.ray_data.dataset import dataset_from_plan  # noqa: PLC0415 - Ray Data takes a second, and is an extra
 
     handle = database if isinstance(database, Database) else api.connect(database)
     if not regions and parallelism > 1:
         info = handle.info()
         regions = info.replicas or (info.region,)
-    return dataset(plan(handle, sql, sqlite_values(params), parallelism, column, regions), options)
+    return dataset_from_plan(
+        plan(handle, sql, to_sqlite_values(params), parallelism, column, regions), options
+    )

@@ -25,11 +25,12 @@ _CAST_ADVICE: Final = "Use CAST in the query to give the column a single type."
 class ColumnTypes(msgspec.Struct):
     """The value types found in one result column across databases.
 
-    `kinds` maps each type to a database that returned it. `large` names a database with an integer beyond 2^53.
+    `example_database_by_kind` maps each type to a database that returned it. `database_with_large_integer` names a
+    database with an integer beyond 2^53.
     """
 
-    kinds: dict[ColumnKind, str] = {}
-    large: str = ""
+    example_database_by_kind: dict[ColumnKind, str] = {}
+    database_with_large_integer: str = ""
 
 
 class FanOutSummary(msgspec.Struct):
@@ -51,9 +52,9 @@ class FanOutSummary(msgspec.Struct):
             types = set(map(type, values))
             for python_type, kind in _KIND_BY_PYTHON_TYPE.items():
                 if python_type in types:
-                    column.kinds.setdefault(kind, database)
+                    column.example_database_by_kind.setdefault(kind, database)
             if int in types and any(isinstance(one, int) and abs(one) > _MAX_EXACT_INTEGER for one in values):
-                column.large = database
+                column.database_with_large_integer = database
 
     def add_failure(self, database: str, error: Error) -> None:
         """Record the error of one database."""
@@ -65,8 +66,10 @@ class FanOutSummary(msgspec.Struct):
         self.failures |= other.failures
         for name, found in other.columns.items():
             column = self.columns.setdefault(name, ColumnTypes())
-            column.kinds = found.kinds | column.kinds
-            column.large = column.large or found.large
+            column.example_database_by_kind = found.example_database_by_kind | column.example_database_by_kind
+            column.database_with_large_integer = (
+                column.database_with_large_integer or found.database_with_large_integer
+            )
 
     def errors(self) -> dict[str, Error]:
         """Return the error of each failed database, ordered by name."""
@@ -83,7 +86,7 @@ class FanOutSummary(msgspec.Struct):
                 f"the query returns a column named {database_column!r}, which is reserved for the database's name",
                 "Rename the column with AS, or choose another name with the `database_column` argument.",
             )
-        columns = (Column(name, _common_kind(name, found)) for name, found in self.columns.items())
+        columns = (Column(name, _common_column_kind(name, found)) for name, found in self.columns.items())
         return (Column(database_column, ColumnKind.TEXT), *columns)
 
 
@@ -94,16 +97,19 @@ def check_distinct_column_names(names: Sequence[str]) -> None:
         raise ParameterError(f"the query returns several columns named {name!r}", "Rename them with AS.")
 
 
-def _common_kind(name: str, column: ColumnTypes) -> ColumnKind:
-    if len(column.kinds) <= 1:
-        return next(iter(column.kinds), ColumnKind.NOTHING)
-    if set(column.kinds) != {ColumnKind.INTEGER, ColumnKind.REAL}:
-        found = ", ".join(f"{kind} in {database!r}" for kind, database in sorted(column.kinds.items()))
+def _common_column_kind(name: str, column: ColumnTypes) -> ColumnKind:
+    if len(column.example_database_by_kind) <= 1:
+        return next(iter(column.example_database_by_kind), ColumnKind.NULL)
+    if set(column.example_database_by_kind) != {ColumnKind.INTEGER, ColumnKind.REAL}:
+        found = ", ".join(
+            f"{kind} in {database!r}" for kind, database in sorted(column.example_database_by_kind.items())
+        )
         raise ParameterError(f"column {name!r} has values of several types ({found})", _CAST_ADVICE)
-    if column.large:
+    if column.database_with_large_integer:
         raise ParameterError(
-            f"column {name!r} mixes REAL values (in {column.kinds[ColumnKind.REAL]!r}) with integers "
-            f"that are too large to convert to REAL exactly (in {column.large!r})",
+            f"column {name!r} mixes REAL values (in "
+            f"{column.example_database_by_kind[ColumnKind.REAL]!r}) with integers "
+            f"that are too large to convert to REAL exactly (in {column.database_with_large_integer!r})",
             _CAST_ADVICE,
         )
     return ColumnKind.REAL

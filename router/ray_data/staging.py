@@ -20,8 +20,13 @@ from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Interrupted, OutcomeUnknown, StatementError, Unavailable
-from raylite.policies.features.table_load import STAGING_COLUMNS, STAGING_PREFIX, StagedChunks, TableLoad
-from raylite.policies.query import OwnSql
+from raylite.policies.features.table_load import (
+    STAGING_TABLE_COLUMNS_SQL,
+    STAGING_TABLE_PREFIX,
+    StagedChunks,
+    TableLoad,
+)
+from raylite.policies.query import InternalSqlText
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
 from raylite.router.features.files import loading
@@ -31,25 +36,25 @@ from raylite.router.features.files.tables.target import COLUMNS_SQL, TargetTable
 
 T = TypeVar("T")
 
-_RETRY: Final = Backoff(0.1, 2.0)
+_RETRY_BACKOFF: Final = Backoff(0.1, 2.0)
 _ID_BYTES: Final = 12
-_STAGING_TABLE_GLOB: Final = STAGING_PREFIX + "[0-9a-f]" * (2 * _ID_BYTES)
+_STAGING_TABLE_GLOB: Final = STAGING_TABLE_PREFIX + "[0-9a-f]" * (2 * _ID_BYTES)
 _STAGING_TABLES_SQL: Final = (
     f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{_STAGING_TABLE_GLOB}'"
 )
 
 
-class Receipt(msgspec.Struct, frozen=True):
+class StagedRowsReceipt(msgspec.Struct, frozen=True):
     """The id, size and column types of the rows that one attempt of a write task stored in the staging table."""
 
-    attempt: str
-    chunks: int
+    attempt_id: str
+    chunk_count: int
     rows: int
-    kinds: dict[str, ValueKinds]
-    notes: dict[str, str]
+    value_kinds_by_column: dict[str, ValueKinds]
+    user_notes: dict[str, str]
 
 
-class Staging:
+class StagingTable:
     """The staging table through which one Ray Dataset is written to its target table.
 
     It holds no connection, so it can be pickled for tasks.
@@ -58,22 +63,26 @@ class Staging:
     def __init__(self, database: Database, table: str, options: ReadOptions | None = None) -> None:
         """Create the staging table, and drop those that other drivers have abandoned."""
         check_table_name(table)
-        self.name = STAGING_PREFIX + machine.token_hex(_ID_BYTES)
-        self.target = TargetTable(
-            table, _call_with_retries(database.prepare(OwnSql(COLUMNS_SQL)).bind(table).raw)
+        self.name = STAGING_TABLE_PREFIX + machine.token_hex(_ID_BYTES)
+        self.target_table = TargetTable(
+            table, _call_with_retries(database.prepare(InternalSqlText(COLUMNS_SQL)).bind(table).raw)
         )
         self.options = options or ReadOptions()
         _drop_abandoned_staging_tables(database)
-        create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_COLUMNS}")
+        create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_TABLE_COLUMNS_SQL}")
         date = database.prepare(f"INSERT OR IGNORE INTO {self.name} (attempt, number) VALUES ('started', 0)")
         _call_with_retries(partial(database.batch, [create, date]))
 
-    def stage(self, database: Database, batches: Iterable[ColumnBatch]) -> Receipt:
+    def stage_batches(self, database: Database, batches: Iterable[ColumnBatch]) -> StagedRowsReceipt:
         """Store the rows of one task attempt in the staging table, and return its receipt.
 
-        After `close`, this fails and stores nothing.
+        After `drop`, this fails and stores nothing.
         """
-        attempt, encoder, chunks = machine.token_hex(_ID_BYTES), RowEncoder(self.target, self.options), 0
+        attempt, encoder, chunks = (
+            machine.token_hex(_ID_BYTES),
+            RowEncoder(self.target_table, self.options),
+            0,
+        )
         insert = database.prepare(
             f"INSERT OR IGNORE INTO {self.name} (attempt, number, chunk) VALUES (?, ?, ?)"
         )
@@ -81,41 +90,45 @@ class Staging:
             for chunk in encoder.encode(batch):
                 _call_with_retries(insert.bind(attempt, chunks, chunk).run)
                 chunks += 1
-        return Receipt(attempt, chunks, encoder.rows, encoder.kinds, encoder.notes)
+        return StagedRowsReceipt(
+            attempt, chunks, encoder.rows, encoder.value_kinds_by_column, encoder.user_notes
+        )
 
-    def commit(self, database: Database, receipts: Iterable[Receipt], seconds: float) -> Loaded:
+    def commit_to_target_table(
+        self, database: Database, receipts: Iterable[StagedRowsReceipt], seconds: float
+    ) -> Loaded:
         """Move the staged rows that `receipts` name into the target table in one transaction, within `seconds`."""
-        chosen = {one.attempt: one for one in receipts}.values()
-        encoder = RowEncoder(self.target, self.options)
+        chosen = {one.attempt_id: one for one in receipts}.values()
+        encoder = RowEncoder(self.target_table, self.options)
         for receipt in [
             one for one in chosen if one.rows
         ] or chosen:  # the types of an empty block are arbitrary
-            encoder.declare_columns(receipt.kinds)
+            encoder.declare_columns(receipt.value_kinds_by_column)
         columns = encoder.column_types()
-        staged = StagedChunks(self.name, {one.attempt: one.chunks for one in chosen})
-        load = TableLoad(self.target.table, columns, staged)
+        staged = StagedChunks(self.name, {one.attempt_id: one.chunk_count for one in chosen})
+        load = TableLoad(self.target_table.table_name, columns, staged)
         imported = _call_with_retries(
             lambda: background.run(
-                loading.load_staged(database.inner.asker, load, seconds),
-                seconds + limits.THREAD_GRACE_SECONDS,
+                loading.load_from_staging_table(database.inner.asker, load, seconds),
+                seconds + limits.BLOCKING_CALL_GRACE_SECONDS,
             ),
             seconds,
         )
-        notes = {kind: note for one in chosen for kind, note in one.notes.items()}
+        notes = {kind: note for one in chosen for kind, note in one.user_notes.items()}
         rows = sum(one.rows for one in chosen)
-        return loading.build_load_result(self.target, columns, rows, list(notes.values()), imported)
+        return loading.build_load_result(self.target_table, columns, rows, list(notes.values()), imported)
 
-    def close(self, database: Database) -> None:
+    def drop(self, database: Database) -> None:
         """Drop the staging table. If that fails, a later `write_dataset` drops it."""
         with contextlib.suppress(Error):
             _call_with_retries(partial(_drop_table, database, self.name))
 
 
 def _drop_abandoned_staging_tables(database: Database) -> None:
-    for (name,) in _call_with_retries(database.prepare(OwnSql(_STAGING_TABLES_SQL)).raw):
+    for (name,) in _call_with_retries(database.prepare(InternalSqlText(_STAGING_TABLES_SQL)).raw):
         is_idle = database.prepare(f"SELECT max(written_at) < unixepoch() - ? FROM {name!s}")
         with contextlib.suppress(Error):  # its own driver, or another driver, may have dropped it just now
-            if is_idle.bind(limits.STAGING_IDLE_SECONDS).raw() == [[1]]:
+            if is_idle.bind(limits.STAGED_ROWS_EXPIRY_SECONDS).raw() == [[1]]:
                 _drop_table(database, str(name))
 
 
@@ -139,12 +152,14 @@ def _call_with_retries(call: Callable[[], T], timeout_seconds: float = math.inf)
         except Error as error:
             first_failure = first_failure if failures else machine.boottime()
             unknown = error if isinstance(error, OutcomeUnknown) else unknown
-            has_time = machine.boottime() - first_failure < limits.STAGING_RETRY_SECONDS
+            has_time = machine.boottime() - first_failure < limits.DATASET_WRITE_RETRY_SECONDS
             timed_out = isinstance(error, Interrupted) and machine.boottime() - began >= timeout_seconds
             if timed_out or not (has_time and isinstance(error, Unavailable | OutcomeUnknown)):
                 # A statement fails only if it ran, and so only if no earlier call was applied.
                 if unknown is None or unknown is error or isinstance(error, StatementError):
                     raise
                 raise unknown from error
-        machine.here.sleep(_RETRY.delay(failures, machine.here.random()))
+        machine.current_machine.sleep(
+            _RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
+        )
     raise AssertionError("unreachable: the time ends the loop")

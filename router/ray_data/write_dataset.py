@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.router.client import api
 from raylite.router.client.sync import Database
-from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
-from raylite.router.ray_data.staging import Staging
+from raylite.router.ray_data.staging import StagingTable
 
 if TYPE_CHECKING:
     import ray.data
@@ -79,11 +79,11 @@ def write_dataset(
     reading = ReadOptions(types=dict(types or {}))
     handle = database if isinstance(database, Database) else api.connect(database)
     config = handle.inner.asker.config
-    seconds = timeout_seconds(timeout, config.max_query_seconds, config)
-    staging = Staging(handle, table, reading)
+    seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)
+    staging = StagingTable(handle, table, reading)
     try:
         sink = StagingSink(handle.name, staging)
         dataset.write_datasink(sink, **options)
-        return staging.commit(handle, sink.receipts, seconds)
+        return staging.commit_to_target_table(handle, sink.task_receipts, seconds)
     finally:
-        staging.close(handle)
+        staging.drop(handle)

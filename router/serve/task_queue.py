@@ -21,7 +21,7 @@ from typing import Any, Final
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 from raylite.policies.errors import Error, Invalid, OutcomeNotKept, OutcomeUnknown, Unavailable
-from raylite.policies.query import OwnSql
+from raylite.policies.query import InternalSqlText
 from raylite.router.client import api
 from raylite.router.client.sync import Database
 
@@ -82,7 +82,7 @@ class TaskQueue(TaskProcessorAdapter):
         super().__init__()  # type: ignore[no-untyped-call]  # Ray's
         self._config, self._handlers = config, dict[str, Callable[..., Any]]()
         self._workers: list[threading.Thread] = []
-        self._stopping = (
+        self._stop_event = (
             threading.Event()
         )  # each set of workers has its own event, so stopped workers stay stopped
 
@@ -134,9 +134,9 @@ class TaskQueue(TaskProcessorAdapter):
             raise TypeError(
                 f"unsupported task options: {', '.join(options)}. The only option is delay. The task was not enqueued."
             )
-        return self._add(task_name, [list(args or ()), dict(kwargs or {})], delay)
+        return self._insert_task(task_name, [list(args or ()), dict(kwargs or {})], delay)
 
-    def _add(self, name: str, args: object, delay: float) -> TaskResult:
+    def _insert_task(self, name: str, args: object, delay: float) -> TaskResult:
         task_id = str(uuid.uuid4())
         add = "INSERT INTO serve_tasks (id, queue, name, args, status, due, created)"
         values = f"VALUES (?, ?, ?, ?, 'PENDING', {_NOW_SQL} + ?, {_NOW_SQL}) ON CONFLICT DO NOTHING"
@@ -164,7 +164,9 @@ class TaskQueue(TaskProcessorAdapter):
         Raises:
             KeyError: The task does not exist. A finished task is deleted after one day.
         """
-        find = self._database.prepare(OwnSql("SELECT status, created, result FROM serve_tasks WHERE id = ?"))
+        find = self._database.prepare(
+            InternalSqlText("SELECT status, created, result FROM serve_tasks WHERE id = ?")
+        )
         found = find.bind(task_id).first()
         if found is None:
             raise KeyError(f"task {task_id} does not exist (finished tasks are deleted after one day)")
@@ -187,7 +189,7 @@ class TaskQueue(TaskProcessorAdapter):
     def get_metrics_sync(self) -> dict[str, Any]:
         """Return a dict that maps each task status to the number of tasks in this queue that have the status."""
         count = "SELECT status, count(*) AS tasks FROM serve_tasks WHERE queue = ? GROUP BY status"
-        found = self._database.prepare(OwnSql(count)).bind(self._config.queue_name).all().results
+        found = self._database.prepare(InternalSqlText(count)).bind(self._config.queue_name).all().results
         return {str(one["status"]): one["tasks"] for one in found}
 
     def health_check_sync(self) -> list[dict[str, Any]]:
@@ -231,9 +233,11 @@ class TaskQueue(TaskProcessorAdapter):
         """Start the worker threads that run tasks. Ray Serve calls this method. Keyword arguments are ignored."""
         if self._workers:
             return
-        self._stopping = threading.Event()
+        self._stop_event = threading.Event()
         for _number in range(self._concurrency):
-            work = threading.Thread(target=self._work, args=(self._stopping,), name="task queue", daemon=True)
+            work = threading.Thread(
+                target=self._run_worker_loop, args=(self._stop_event,), name="task queue", daemon=True
+            )
             self._workers.append(work)
             work.start()
 
@@ -244,12 +248,12 @@ class TaskQueue(TaskProcessorAdapter):
             timeout: The maximum time to wait, in seconds. If the process exits before a task finishes, another
                 consumer retries the task.
         """
-        self._stopping.set()
+        self._stop_event.set()
         until = time.monotonic() + timeout
         while self._workers:
             self._workers.pop().join(max(0.0, until - time.monotonic()))
 
-    def _work(self, stopping: threading.Event) -> None:
+    def _run_worker_loop(self, stopping: threading.Event) -> None:
         poll_session, pause, cleaned_at = (
             self._database.with_session(),
             _POLL_SECONDS[0],
@@ -259,7 +263,7 @@ class TaskQueue(TaskProcessorAdapter):
             try:
                 if time.monotonic() - cleaned_at > _CLEANUP_INTERVAL_SECONDS:
                     cleaned_at = time.monotonic()
-                    self._delete_expired()
+                    self._delete_expired_tasks()
                 # Poll the nearest replica, so that idle workers put no load on the primary.
                 is_due = (
                     poll_session.prepare(_NEXT_DUE_TASK_SQL).bind(self._config.queue_name).first() is not None
@@ -284,12 +288,12 @@ class TaskQueue(TaskProcessorAdapter):
         mine = json.dumps(uuid.uuid4().hex)
         try:
             task = (
-                self._database.prepare(OwnSql(take))
+                self._database.prepare(InternalSqlText(take))
                 .bind(_LEASE_SECONDS, mine, self._config.queue_name)
                 .first()
             )
         except (OutcomeUnknown, OutcomeNotKept):
-            task = self._resolve_claim(mine)
+            task = self._resolve_in_doubt_claim(mine)
         if task is None:
             return False
         if int(str(task["attempts"])) > self._max_attempts:
@@ -314,7 +318,7 @@ class TaskQueue(TaskProcessorAdapter):
             ended.set()
         return True
 
-    def _resolve_claim(self, mine: str) -> dict[str, Any] | None:
+    def _resolve_in_doubt_claim(self, mine: str) -> dict[str, Any] | None:
         """Find out whether a claim whose response was lost succeeded. Return the task that it claimed, if any.
 
         Otherwise the claimed task would not run until its lease expires.
@@ -324,10 +328,10 @@ class TaskQueue(TaskProcessorAdapter):
         """
         tell = "SELECT id, name, args, attempts FROM serve_tasks WHERE queue = ? AND status = 'STARTED' AND result = ?"
         of = (self._config.queue_name, mine)
-        while not self._stopping.wait(_POLL_SECONDS[1]):
+        while not self._stop_event.wait(_POLL_SECONDS[1]):
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 self._database.prepare(find).bind(_LEASE_SECONDS, *of).run()
-                return self._database.prepare(OwnSql(tell)).bind(*of).first()
+                return self._database.prepare(InternalSqlText(tell)).bind(*of).first()
         return None
 
     def _renew_lease(self, task: dict[str, Any], ended: threading.Event) -> None:
@@ -355,7 +359,7 @@ class TaskQueue(TaskProcessorAdapter):
                 self._record_failure(task, error)
             except Error:
                 _LOGGER.exception("Failed to store the result of task %s. Retrying.", task["id"])
-                if not self._stopping.wait(_POLL_SECONDS[1]):
+                if not self._stop_event.wait(_POLL_SECONDS[1]):
                     continue
             return
 
@@ -401,7 +405,7 @@ class TaskQueue(TaskProcessorAdapter):
         told = self._database.prepare(tell).bind(str(uuid.uuid4()), queue, result, *of)
         self._database.batch([told, ended])
 
-    def _delete_expired(self) -> None:
+    def _delete_expired_tasks(self) -> None:
         """Delete the finished tasks whose results have expired."""
         old = f"status NOT IN ('PENDING', 'STARTED', 'RETRY') AND due < {_NOW_SQL} - ?"
         self._database.prepare(f"DELETE FROM serve_tasks WHERE {old}").bind(_RETENTION_SECONDS).run()

@@ -8,14 +8,14 @@ import os
 from collections.abc import Sequence
 from typing import cast
 
-from raylite.actors.ports.peers import Peers
-from raylite.actors.ports.rpc import is_not_running, through_host
+from raylite.actors.ports.peers import PeerActorClient
+from raylite.actors.ports.rpc import is_actor_not_running_error, route_calls_through_host
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, NotAllowed, Unreachable
 from raylite.policies.features.transfer import TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Query, from_failure
+from raylite.policies.query import Answer, Failure, Query, error_from_failure
 from raylite.policies.system import Settings
 from raylite.router import backends
 from raylite.router.query.ports import Route
@@ -50,120 +50,124 @@ class ClientTransport:
         self,
         settings: Settings,
         region: str,
-        peers: Peers,
+        peers: PeerActorClient,
         routing: RoutingTableWatcher,
         *,
         streams: bool,
     ) -> None:
         self.region, self._peers, self._uses_direct_connections = region, peers, streams
         self._route_cache = RouteCache(routing, region, settings.regions)
-        self._routing_table, self._replica_requests = routing, ReplicaStartRequester(peers.call)
-        self._pool = ConnectionPool(settings, region, peers, self._route_cache.round_trips)
-        self._replicas = LocalReplicas(settings, routing, region, peers.call)
-        self.replica_file = self._replicas.get  # bound here, which saves a call in every in-process read
-        self._cancels: set[asyncio.Task[None]] = set()
-        self._process = os.getpid()
+        self._routing_table, self._replica_start_requester = routing, ReplicaStartRequester(peers.call)
+        self._connection_pool = ConnectionPool(settings, region, peers, self._route_cache.round_trips)
+        self._local_replicas = LocalReplicas(settings, routing, region, peers.call)
+        self.replica_file = (
+            self._local_replicas.get
+        )  # bound here, which saves a call in every in-process read
+        self._cancel_tasks: set[asyncio.Task[None]] = set()
+        self._owner_pid = os.getpid()
 
-    async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
+    async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return the actor's response."""
         if self._uses_direct_connections:
-            answer = await (await self._pool.acquire(actor, seconds)).request(query, seconds)
+            answer = await (await self._connection_pool.acquire(actor, seconds)).request(query, seconds)
         else:
             answer = await self._send_as_ray_call(actor, query, seconds)
         assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
         return answer
 
-    def ask_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
+    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
         """Run a query over a blocking socket. Return None if the event loop must run it instead."""
-        return self._pool.ask_blocking(actor, query, seconds)
+        return self._connection_pool.send_read_blocking(actor, query, seconds)
 
     def cancel(self, actors: Sequence[str], number: int) -> None:
         """Cancel a query in the background. An actor that misses the message stops at the timeout."""
         for actor in actors:
             task = asyncio.create_task(self._cancel(actor, number))
-            self._cancels.add(task)
-            task.add_done_callback(self._cancels.discard)
+            self._cancel_tasks.add(task)
+            task.add_done_callback(self._cancel_tasks.discard)
 
     async def _cancel(self, actor: str, number: int) -> None:
         with contextlib.suppress(Error):
-            await self._peers.call(actor, "cancel", number, seconds=limits.CLOSE_SECONDS)
+            await self._peers.call(actor, "cancel", number, seconds=limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)
 
-    async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
+    async def send_transfer_request(
+        self, actor: str, request: TransferRequest, seconds: float
+    ) -> TransferReply | None:
         """Send one request of an export or import, and return the response. Raise any error that the actor reports."""
         if self._uses_direct_connections:
-            reply = await (await self._pool.acquire(actor, seconds)).call(request, seconds)
+            reply = await (await self._connection_pool.acquire(actor, seconds)).call(request, seconds)
         else:
             reply = await self._send_as_ray_call(actor, request, seconds)
             if isinstance(reply, Failure):
-                raise from_failure(reply)
+                raise error_from_failure(reply)
         assert reply is None or isinstance(reply, TransferReply), "a transfer is answered by nothing else"
         return reply
 
-    def start(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
+    def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
         """Send a query if a connection is already open, and return the future response."""
-        connection = self._pool.get(actor)
+        connection = self._connection_pool.get_if_open(actor)
         return (
             cast("asyncio.Future[Answer | Failure]", connection.start_request(query)) if connection else None
         )
 
     async def connection(self, actor: str) -> Connection:
         """Return the connection to an actor, and dial it if necessary."""
-        return await self._pool.connection(actor)
+        return await self._connection_pool.get_or_dial(actor)
 
-    def known(self, name: str) -> Route | None:
+    def cached_route(self, name: str) -> Route | None:
         """Return the cached route, or None if it must be fetched.
 
         Raises:
             NotAllowed: This process was forked, or this transport is closed.
         """
-        if os.getpid() != self._process:
-            raise NotAllowed(*(FORKED_ERROR_ARGS if self._process else CLOSED_HANDLE_ERROR_ARGS))
-        return self._route_cache.ranked_routes.get(name) or self._route_cache.rank(name)
+        if os.getpid() != self._owner_pid:
+            raise NotAllowed(*(FORKED_ERROR_ARGS if self._owner_pid else CLOSED_HANDLE_ERROR_ARGS))
+        return self._route_cache.ranked_routes.get(name) or self._route_cache.rank_and_cache_route(name)
 
-    async def route(self, name: str) -> Route:
+    async def get_route(self, name: str) -> Route:
         """Return a database's route, and wake the database if it is hibernating.
 
         Raise the same errors as `known` and `RouteCache.fetch`.
         """
-        self.known(name)
+        self.cached_route(name)
         return await self._route_cache.fetch(name)
 
-    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+    async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
         """Wait at most `seconds` for a new route of a database that did not respond on the route `failed`."""
-        await self._routing_table.await_change(name, seconds, had_route=failed is not None)
+        await self._routing_table.wait_for_route_change(name, seconds, had_route=failed is not None)
 
-    def responded(self, name: str) -> None:
+    def on_database_responded(self, name: str) -> None:
         """Record that a database has responded to a query after earlier attempts failed."""
-        self._routing_table.responded(name)
+        self._routing_table.on_database_responded(name)
 
-    def open_replica(self, name: str, route: Route) -> None:
+    def request_on_demand_replica(self, name: str, route: Route) -> None:
         """Ask the registry, in the background, to start an on-demand replica in the region `route.on_demand`."""
-        self._replica_requests.request(name, route)
+        self._replica_start_requester.request(name, route)
 
-    async def missed(self, name: str) -> None:
+    async def report_unresponsive_primary(self, name: str) -> None:
         """Tell the registry that the database's primary is not responding. Never raises."""
-        await self._routing_table.report_silent(name)
+        await self._routing_table.report_unresponsive_primaries(name)
 
     async def _send_as_ray_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
         """Send a request through a Ray method call to the actor or its host, instead of over a direct connection.
 
-        Raise the same errors as `Transport.ask`.
+        Raise the same errors as `Transport.send_query`.
         """
         if not (host := self._peers.host_of(actor)):
-            return await backends.ray().send(actor, payload, seconds)
-        call = through_host(self._peers.call_process, host)
+            return await backends.ray_backend().send_as_ray_call(actor, payload, seconds)
+        call = route_calls_through_host(self._peers.call_actor_process, host)
         try:
             encoded: bytes = await call(actor, "ask", encode_payload(payload), seconds=seconds)
         except Unreachable as error:
-            if is_not_running(error):
+            if is_actor_not_running_error(error):
                 raise
             raise NoReply(actor, error.reason) from error
         return decode_payload(encoded) if encoded else None
 
     async def close(self) -> None:
         """Refuse new queries, deliver pending cancellations, and close all connections."""
-        self._process = 0
-        await asyncio.gather(*self._cancels)
-        await self._replica_requests.close()
-        await self._pool.close()
-        await self._replicas.close()
+        self._owner_pid = 0
+        await asyncio.gather(*self._cancel_tasks)
+        await self._replica_start_requester.close()
+        await self._connection_pool.close()
+        await self._local_replicas.close()

@@ -8,16 +8,16 @@ from typing import Final
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.stream.codec import Payload
-from raylite.actors.stream.connection import Connection, OnReply
+from raylite.actors.stream.connection import Connection, ReplyCallback
 from raylite.policies import limits
 from raylite.policies.query import Mode, Query
 
-KEPT_CHANNELS: Final = 1024
+MAX_OPEN_CHANNELS: Final = 1024
 """The number of channels to hosted actors above which a client closes idle ones.
 
 Each costs a few KB on both sides, and a round trip to reopen.
 """
-_EVICTION_CANDIDATES: Final = 8
+_EVICTION_CANDIDATE_COUNT: Final = 8
 """Number of least recently used channels that are considered for closing whenever one opens."""
 
 
@@ -32,7 +32,9 @@ class GuestConnection(Connection):
     _last_transfer_at: float | None = None
     _has_sent_request = False
 
-    def post(self, message: Payload, on_reply: OnReply | asyncio.Future[Payload | None]) -> None:
+    def send_with_callback(
+        self, message: Payload, on_reply: ReplyCallback | asyncio.Future[Payload | None]
+    ) -> None:
         """Send a request, and record whether it opens or ends a transaction or belongs to a transfer."""
         self._has_sent_request = True
         if not isinstance(message, Query):
@@ -43,16 +45,18 @@ class GuestConnection(Connection):
                 self._last_query_at_by_transaction.pop(message.transaction, None)
             else:
                 self._last_query_at_by_transaction[message.transaction] = boottime()
-                if len(self._last_query_at_by_transaction) > limits.CONNECTION_REQUESTS:  # abandoned ones
+                if (
+                    len(self._last_query_at_by_transaction) > limits.MAX_REQUESTS_PER_CONNECTION
+                ):  # abandoned ones
                     del self._last_query_at_by_transaction[next(iter(self._last_query_at_by_transaction))]
-        super().post(message, on_reply)
+        super().send_with_callback(message, on_reply)
 
-    def is_needed(self, opened_at: float, transaction_seconds: float) -> bool:
+    def is_in_use(self, opened_at: float, transaction_seconds: float) -> bool:
         """Return whether closing the connection could fail a request, a transaction or a transfer."""
         now = boottime()
         return (
-            self.waiting > 0
-            or (not self._has_sent_request and now < opened_at + limits.CONNECT_SECONDS)
+            self.pending_request_count > 0
+            or (not self._has_sent_request and now < opened_at + limits.CONNECT_TIMEOUT_SECONDS)
             or (
                 self._last_transfer_at is not None
                 and now < self._last_transfer_at + limits.TRANSFER_IDLE_SECONDS
@@ -65,38 +69,38 @@ class GuestConnection(Connection):
 
 
 class ChannelCache:
-    """The open channels, by actor name. Beyond `KEPT_CHANNELS`, it closes the least recently used idle ones."""
+    """The open channels, by actor name. Beyond `MAX_OPEN_CHANNELS`, it closes the least recently used idle ones."""
 
     def __init__(self, transaction_seconds: float) -> None:
-        self._transaction_seconds = transaction_seconds
-        self._open: OrderedDict[str, tuple[GuestConnection, float]] = OrderedDict()
+        self._transaction_timeout_seconds = transaction_seconds
+        self._open_channels: OrderedDict[str, tuple[GuestConnection, float]] = OrderedDict()
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._open_channels)
 
     def get(self, actor: str) -> Connection | None:
         """Return the open channel to a hosted primary or replica, if any."""
-        found = self._open.get(actor)
+        found = self._open_channels.get(actor)
         if found is None or not found[0].is_open:
             return None
-        self._open.move_to_end(actor)
+        self._open_channels.move_to_end(actor)
         return found[0]
 
     def add(self, actor: str, connection: GuestConnection) -> None:
         """Keep a new channel until it closes."""
-        self._open[actor] = connection, boottime()
-        self._open.move_to_end(actor)
+        self._open_channels[actor] = connection, boottime()
+        self._open_channels.move_to_end(actor)
         connection.on_closed(lambda _: self._on_channel_closed(actor, connection))
-        for _ in range(_EVICTION_CANDIDATES):
-            if len(self._open) <= KEPT_CHANNELS:
+        for _ in range(_EVICTION_CANDIDATE_COUNT):
+            if len(self._open_channels) <= MAX_OPEN_CHANNELS:
                 break
-            name, (oldest, opened_at) = next(iter(self._open.items()))
-            if oldest.is_needed(opened_at, self._transaction_seconds):
-                self._open.move_to_end(name)
+            name, (oldest, opened_at) = next(iter(self._open_channels.items()))
+            if oldest.is_in_use(opened_at, self._transaction_timeout_seconds):
+                self._open_channels.move_to_end(name)
             else:
-                del self._open[name]
+                del self._open_channels[name]
                 oldest.close()
 
     def _on_channel_closed(self, actor: str, connection: Connection) -> None:
-        if actor in self._open and self._open[actor][0] is connection:
-            del self._open[actor]
+        if actor in self._open_channels and self._open_channels[actor][0] is connection:
+            del self._open_channels[actor]

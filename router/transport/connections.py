@@ -9,20 +9,20 @@ from collections import deque
 from functools import cached_property, partial
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.connection import Connection, WriteBatcher
 from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.handshake import Endpoint, Identity, tls_from_environment
+from raylite.actors.stream.multiplexed_socket import MultiplexedSocket
 from raylite.actors.stream.server import connect, reject_request, report_crash, simulated_region_delay
-from raylite.actors.stream.trunk import Trunk
-from raylite.actors.stream.trunk_pool import TrunkPool
+from raylite.actors.stream.socket_pool import MultiplexedSocketPool
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.query import Answer, Query
 from raylite.policies.system import Settings
 from raylite.router.transport.channels import ChannelCache, GuestConnection
-from raylite.router.transport.latency import RoundTripSamples, watch
+from raylite.router.transport.latency import RoundTripSamples, ping_until_closed
 
 
 class ConnectionPool:
@@ -32,59 +32,61 @@ class ConnectionPool:
     host, and no blocking connection.
     """
 
-    def __init__(self, settings: Settings, region: str, peers: Peers, round_trips: RoundTripSamples) -> None:
+    def __init__(
+        self, settings: Settings, region: str, peers: PeerActorClient, round_trips: RoundTripSamples
+    ) -> None:
         self._peers, self._round_trips = peers, round_trips
         self._identity = Identity(f"driver:{os.getpid()}", region, settings.key)
-        self._simulated_distance = simulated_region_delay(settings)
+        self._simulated_region_delay = simulated_region_delay(settings)
         self._tls = tls_from_environment(os.environ)
         self._dial_tasks: dict[str, asyncio.Task[Connection]] = {}
-        self._open: dict[str, Connection] = {}
+        self._open_connections: dict[str, Connection] = {}
         self._ping_tasks: set[asyncio.Task[None]] = set()
         self._blocking_connections: dict[str, tuple[Endpoint, deque[BlockingConnection]]] = {}
-        self._local_actor = LocalActor(self._identity, reject_request, report_crash)
+        self._local_connection_owner = LocalActor(self._identity, reject_request, report_crash)
         self._channels = ChannelCache(settings.config.transaction_seconds)
 
     @cached_property
-    def _trunks(self) -> TrunkPool:
-        return TrunkPool(
+    def _host_connection_pool(self) -> MultiplexedSocketPool:
+        return MultiplexedSocketPool(
             self._identity,
             self._peers.endpoint,
             WriteBatcher(asyncio.get_running_loop()),
             tls=self._tls,
-            distance=self._simulated_distance,
+            distance=self._simulated_region_delay,
             round_trips=self._round_trips,
         )
 
-    def get(self, actor: str) -> Connection | None:
+    def get_if_open(self, actor: str) -> Connection | None:
         """Return the connection to the actor if one is open."""
-        return self._open.get(actor) or self._channels.get(actor)
+        return self._open_connections.get(actor) or self._channels.get(actor)
 
     async def acquire(self, actor: str, seconds: float) -> Connection:
         """Return the connection to the actor, and dial if necessary. Raise `Unreachable` after `seconds`."""
-        if (connection := self.get(actor)) is not None:
+        if (connection := self.get_if_open(actor)) is not None:
             return connection
         try:
-            return await asyncio.wait_for(self.connection(actor), seconds)
+            return await asyncio.wait_for(self.get_or_dial(actor), seconds)
         except (Unreachable, TimeoutError) as error:
-            self._round_trips.forget(actor)
+            self._round_trips.mark_slow(actor)
             # The summary would show the node's address to HTTP clients.
             outcome = f"failed ({error.reason})" if isinstance(error, Unreachable) else "timed out"
             raise Unreachable(actor, f"the attempt to connect to this actor {outcome}") from None
 
-    async def connection(self, actor: str) -> Connection:
+    async def get_or_dial(self, actor: str) -> Connection:
         """Return the connection to the actor, without a timeout.
 
         Waiters share one dial, which outlives a cancelled waiter.
         """
-        if (connection := self.get(actor)) is not None:
+        if (connection := self.get_if_open(actor)) is not None:
             return connection
         dial = self._dial_tasks.get(actor)
         if dial is None or dial.done():
             dial = self._dial_tasks[actor] = asyncio.create_task(self._dial(actor))
-            dial.add_done_callback(partial(self._dialled, actor))
+            dial.add_done_callback(partial(self._on_dial_done, actor))
         return await asyncio.shield(dial)
 
-    def _dialled(self, actor: str, dial: asyncio.Task[Connection]) -> None:
+    def _on_dial_done(self, actor: str, dial: asyncio.Task[Connection]) -> None:
         if self._dial_tasks.get(actor) is dial:
             del self._dial_tasks[actor]
         if not dial.cancelled():
@@ -92,16 +94,18 @@ class ConnectionPool:
 
     async def _dial(self, actor: str) -> Connection:
         if host := self._peers.host_of(actor):
-            return await self._open_channel(actor, await self._trunks.trunk_to_process(host))
+            return await self._open_channel(actor, await self._host_connection_pool.socket_to_process(host))
         endpoint = await self._peers.endpoint(actor)
         if endpoint.host_actor:
-            return await self._open_channel(actor, await self._trunks.trunk_to_endpoint(endpoint))
+            return await self._open_channel(
+                actor, await self._host_connection_pool.socket_to_endpoint(endpoint)
+            )
         return await self._connect(actor, endpoint)
 
-    async def _open_channel(self, actor: str, trunk: Trunk) -> Connection:
+    async def _open_channel(self, actor: str, shared_socket: MultiplexedSocket) -> Connection:
         # After a refusal the caller refreshes its route, and with it `locations`. Asking the registry here instead
         # would cost one call for each guest of a host that has restarted.
-        connection = await trunk.open(actor, self._local_actor, GuestConnection)
+        connection = await shared_socket.open_channel(actor, self._local_connection_owner, GuestConnection)
         self._channels.add(actor, connection)
         return connection
 
@@ -111,31 +115,33 @@ class ConnectionPool:
             endpoint,
             reject_request,
             tls=self._tls,
-            distance=self._simulated_distance,
-            connections=self._local_actor.connections,
+            distance=self._simulated_region_delay,
+            connections=self._local_connection_owner.connections,
         )
         try:
-            first_ms = 1000 * await connection.ping(limits.CONNECT_SECONDS)
+            first_ms = 1000 * await connection.ping(limits.CONNECT_TIMEOUT_SECONDS)
         except Error as error:  # no request has been sent yet
             connection.close()
             raise Unreachable(
                 actor, "the actor accepted the connection but did not respond to a ping"
             ) from error
-        self._blocking_connections[actor], self._open[actor] = (endpoint, deque()), connection
+        self._blocking_connections[actor], self._open_connections[actor] = (endpoint, deque()), connection
         connection.on_closed(lambda _: self._on_connection_closed(actor, connection))
-        self._round_trips.forget(actor)
-        self._round_trips.record(actor, first_ms)
-        task = asyncio.create_task(watch(connection, partial(self._round_trips.record, actor)))
+        self._round_trips.mark_slow(actor)
+        self._round_trips.record_durations(actor, first_ms)
+        task = asyncio.create_task(
+            ping_until_closed(connection, partial(self._round_trips.record_durations, actor))
+        )
         self._ping_tasks.add(task)
         task.add_done_callback(self._ping_tasks.discard)
         return connection
 
     def _on_connection_closed(self, actor: str, connection: Connection) -> None:
-        if self._open.get(actor) is connection:
-            del self._open[actor]
+        if self._open_connections.get(actor) is connection:
+            del self._open_connections[actor]
             _close_idle_connections(self._blocking_connections.pop(actor)[1])
 
-    def ask_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
+    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
         """Run a query on the calling thread. Return None if the event loop must run it instead.
 
         This requires an open multiplexed connection to the actor, because only that one detects a dead peer.
@@ -149,14 +155,17 @@ class ConnectionPool:
                 connection = idle.pop()
             except IndexError:
                 connection = BlockingConnection(
-                    self._identity, endpoint, self._tls, self._simulated_distance, seconds
+                    self._identity, endpoint, self._tls, self._simulated_region_delay, seconds
                 )
             answer = connection.request(query, max(0.001, deadline - boottime()))
         except Error:  # the caller retries on the event loop, which handles failures
             _close_idle_connections(idle)
             return None
         idle.append(connection)
-        if len(idle) > limits.BLOCKING_CONNECTIONS or self._blocking_connections.get(actor) is not blocking:
+        if (
+            len(idle) > limits.MAX_IDLE_BLOCKING_SOCKETS
+            or self._blocking_connections.get(actor) is not blocking
+        ):
             _close_idle_connections(idle)
         return answer if isinstance(answer, Answer) else None
 
@@ -168,8 +177,8 @@ class ConnectionPool:
         for dial in dials:
             dial.cancel()
         await asyncio.gather(*dials, return_exceptions=True)
-        await self._trunks.stop()
-        await self._local_actor.connections.stop()
+        await self._host_connection_pool.stop()
+        await self._local_connection_owner.connections.stop()
         for _, idle in self._blocking_connections.values():
             _close_idle_connections(idle)
 

@@ -12,14 +12,14 @@ from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error
 
-PING_PAUSES = Backoff(0.1, limits.PEER_SILENCE_SECONDS)
+PING_INTERVAL_BACKOFF = Backoff(0.1, limits.PEER_UNRESPONSIVE_SECONDS)
 """The growing intervals between pings to an actor.
 
 They start short, because a sample taken during startup is often too high.
 """
 MAX_MEASURED_ACTORS: Final = 1024
 """Maximum number of actors whose round trips are kept. For a hosted primary or replica, its host is measured."""
-_LATE_TIMER_SECONDS: Final = 0.5
+_TIMER_LATENESS_THRESHOLD_SECONDS: Final = 0.5
 """How late a ping's timeout must fire to show that this process was stalled, rather than the actor."""
 
 
@@ -32,7 +32,7 @@ class PingableConnection(Protocol):
         ...
 
     @property
-    def waiting(self) -> int:
+    def pending_request_count(self) -> int:
         """The number of requests that await a reply."""
         ...
 
@@ -52,7 +52,7 @@ class RoundTripSamples:
         self._on_change = on_change
         self._samples_ms: dict[str, tuple[float, ...]] = {}
 
-    def record(self, actor: str, round_trip_ms: float) -> None:
+    def record_durations(self, actor: str, round_trip_ms: float) -> None:
         """Add a round-trip time for an actor. Only the latest `ROUND_TRIP_SAMPLES` times are kept."""
         # Replace the window instead of changing it: other threads read it without a lock.
         samples = (*self._samples_ms.get(actor, ()), round_trip_ms)
@@ -61,7 +61,7 @@ class RoundTripSamples:
             del self._samples_ms[next(iter(self._samples_ms))]
         self._on_change()
 
-    def forget(self, actor: str) -> None:
+    def mark_slow(self, actor: str) -> None:
         """Discard the actor's samples."""
         if self._samples_ms.pop(actor, None) is not None:
             self._on_change()
@@ -71,21 +71,23 @@ class RoundTripSamples:
         return {actor: min(samples) for actor, samples in self._samples_ms.copy().items()}
 
 
-async def watch(connection: PingableConnection, measured: Callable[[float], None]) -> None:
+async def ping_until_closed(connection: PingableConnection, measured: Callable[[float], None]) -> None:
     """Ping an actor until the connection closes, and pass each round-trip time in milliseconds to `measured`.
 
     A stopped process keeps its sockets open. Abort the connection if a ping fails while requests await a reply.
     A timeout that fires late shows that this process was stalled, and says nothing about the actor.
     """
     loop = asyncio.get_running_loop()
-    pauses = (PING_PAUSES.delay(taken, machine.here.random()) for taken in count())
+    pauses = (
+        PING_INTERVAL_BACKOFF.delay_seconds(taken, machine.current_machine.random()) for taken in count()
+    )
     while connection.is_open:
         await asyncio.sleep(next(pauses))
-        late = loop.time() + limits.PRIMARY_MISSING_SECONDS + _LATE_TIMER_SECONDS
+        late = loop.time() + limits.PRIMARY_UNRESPONSIVE_SECONDS + _TIMER_LATENESS_THRESHOLD_SECONDS
         try:
-            measured(1000 * await connection.ping(limits.PRIMARY_MISSING_SECONDS))
+            measured(1000 * await connection.ping(limits.PRIMARY_UNRESPONSIVE_SECONDS))
         except Error:  # includes `Overloaded`: requests pile up on a silent peer
-            if connection.waiting and loop.time() < late:
+            if connection.pending_request_count and loop.time() < late:
                 connection.abort(
-                    f"the actor did not respond to a ping within {limits.PRIMARY_MISSING_SECONDS:g} s"
+                    f"the actor did not respond to a ping within {limits.PRIMARY_UNRESPONSIVE_SECONDS:g} s"
                 )

@@ -12,12 +12,12 @@ from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.ports.client import ReplicaReader
 from raylite.actors.ports.rpc import ActorCall
 from raylite.policies import limits
-from raylite.policies.catalogue import Placement
+from raylite.policies.catalogue import ActorPlacement
 from raylite.policies.lru import SqlCache
 from raylite.policies.system import Settings, primary_or_replica_directory
 from raylite.router import backends
 from raylite.router.query.ports import Route
-from raylite.router.transport.read_reports import ReadReporter
+from raylite.router.transport.read_reports import InProcessReadReporter
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
 _LOOKUP_CACHE_SIZE: Final = 1024
@@ -32,14 +32,14 @@ class _ReplicaLookup:
     """The cached result of looking for a database's replica on this node.
 
     Attributes:
-        until: The time until which a miss is trusted.
-        called_at: When a read was last sent to the actor.
+        miss_cached_until: The time until which a miss is trusted.
+        last_actor_read_at: When a read was last sent to the actor.
     """
 
     actor: str
     reader: ReplicaReader | None
-    until: float
-    called_at: float
+    miss_cached_until: float
+    last_actor_read_at: float
 
 
 class LocalReplicas:
@@ -51,45 +51,55 @@ class LocalReplicas:
     def __init__(
         self, settings: Settings, routing: RoutingTableWatcher, region: str, call: ActorCall
     ) -> None:
-        self._settings, self._routing, self._region = settings, routing, region
-        self._lookups: SqlCache[_ReplicaLookup] = SqlCache(_LOOKUP_CACHE_SIZE)
+        self._settings, self._routing_table, self._region = settings, routing, region
+        self._lookup_cache: SqlCache[_ReplicaLookup] = SqlCache(_LOOKUP_CACHE_SIZE)
         self._keep_awake_interval_seconds = settings.hibernate_seconds / 4 or math.inf
-        self._read_reporter = ReadReporter(call)
+        self._read_reporter = InProcessReadReporter(call)
 
     def get(self, route: Route) -> ReplicaReader | None:
-        """Return the route's nearest replica if it is on this node. A miss is cached for `IN_PROCESS_STALE_SECONDS`.
+        """Return the route's nearest replica if it is on this node.
+
+        A miss is cached for `IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS`.
 
         In-process reads do not reset the database's idle timer. To prevent hibernation, this periodically returns
         None, which sends one read to the actor.
         """
-        if route.is_hosted:
+        if route.is_nearest_actor_hosted:
             return None
-        actor, now, cached = route.nearest[0], boottime(), self._lookups.get(route.database_id)
-        if cached is not None and now - cached.called_at > self._keep_awake_interval_seconds:
-            cached.called_at = now
+        actor, now, cached = (
+            route.actors_nearest_first[0],
+            boottime(),
+            self._lookup_cache.get(route.database_id),
+        )
+        if cached is not None and now - cached.last_actor_read_at > self._keep_awake_interval_seconds:
+            cached.last_actor_read_at = now
             return None
         if cached is not None and cached.actor == actor:
             if cached.reader is not None and cached.reader.is_alive:
                 if cached.reader not in self._read_reporter.tracked_readers:
-                    self._read_reporter.watch(cached.reader, actor, route.database_id)
+                    self._read_reporter.track_reader(cached.reader, actor, route.database_id)
                 return cached.reader
-            if now < cached.until:
+            if now < cached.miss_cached_until:
                 return None
-        reader, called_at = self._find(route.database_id, actor), cached.called_at if cached else now
-        self._lookups.put(
-            route.database_id, _ReplicaLookup(actor, reader, now + limits.IN_PROCESS_STALE_SECONDS, called_at)
+        reader, called_at = (
+            self._open_replica_if_local(route.database_id, actor),
+            cached.last_actor_read_at if cached else now,
+        )
+        self._lookup_cache.put(
+            route.database_id,
+            _ReplicaLookup(actor, reader, now + limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS, called_at),
         )
         if reader is not None:
-            self._read_reporter.watch(reader, actor, route.database_id)
+            self._read_reporter.track_reader(reader, actor, route.database_id)
         return reader
 
-    def _find(self, database_id: str, actor: str) -> ReplicaReader | None:
+    def _open_replica_if_local(self, database_id: str, actor: str) -> ReplicaReader | None:
         """Open the replica if it is in this region and its directory is on this node."""
-        settings, entry = self._settings, self._routing.known(database_id)
-        if entry is None or Placement(actor, self._region) not in entry.replicas:
+        settings, entry = self._settings, self._routing_table.cached_route(database_id)
+        if entry is None or ActorPlacement(actor, self._region) not in entry.replicas:
             return None
         directory = primary_or_replica_directory(database_id, f"replica-{self._region}")
-        return backends.find_replica(
+        return backends.open_local_replica(
             node_data_directory(settings.data_dir, settings.virtual) / directory, settings.config
         )
 
@@ -98,5 +108,5 @@ class LocalReplicas:
         await self._read_reporter.close()
         with contextlib.suppress(KeyError):
             while True:
-                if (reader := self._lookups.popitem()[1].reader) is not None:
+                if (reader := self._lookup_cache.popitem()[1].reader) is not None:
                     reader.close()

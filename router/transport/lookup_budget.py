@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from raylite.policies.catalogue import Placement
+from raylite.policies.catalogue import ActorPlacement
 from raylite.policies.lru import SqlCache
 
-BURST_LOOKUPS: Final = 8
+MAX_LOOKUP_BURST: Final = 8
 """The capacity of the token bucket that limits the registry lookups caused by one failing host or actor."""
 LOOKUPS_PER_SECOND: Final = 2.0
 """The refill rate of the token bucket that limits the registry lookups for one host or actor."""
-REPORT_SECONDS: Final = 2.0
+MIN_REPORT_INTERVAL_SECONDS: Final = 2.0
 """The minimum interval between two reports to the registry that the same host or actor is unresponsive."""
 _MAX_TRACKED_PROCESSES: Final = 1024
 
@@ -25,32 +25,35 @@ class RegistryLookupBudget:
 
     def __init__(self) -> None:
         self._bucket_full_at: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
-        self._silence_reported_at: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
+        self._unresponsive_reported_at: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
 
-    def take(self, primary: Placement, now: float) -> bool:
+    def try_take_token(self, primary: ActorPlacement, now: float) -> bool:
         """Take a token for one registry lookup from the bucket of the primary's process.
 
         Return False if it is empty.
         """
         process = primary.host or primary.actor
         full_at = max(now, self._bucket_full_at.get(process, now)) + 1 / LOOKUPS_PER_SECOND
-        if full_at - now > BURST_LOOKUPS / LOOKUPS_PER_SECOND:
+        if full_at - now > MAX_LOOKUP_BURST / LOOKUPS_PER_SECOND:
             return False
         self._bucket_full_at.put(process, full_at)
         return True
 
-    def refund(self, primary: Placement) -> None:
+    def refund_token(self, primary: ActorPlacement) -> None:
         """Put a lookup's token back into the bucket, because the database responded after that lookup."""
         if (process := primary.host or primary.actor) in self._bucket_full_at:
             self._bucket_full_at[process] -= 1 / LOOKUPS_PER_SECOND
 
-    def try_claim_silence_report(self, primary: Placement, now: float) -> bool:
+    def try_claim_unresponsive_report(self, primary: ActorPlacement, now: float) -> bool:
         """Return whether the primary may be reported as unresponsive now, and if so, record the report's time.
 
         One report covers all databases of a host.
         """
         process = primary.host or primary.actor
-        if now - self._silence_reported_at.get(process, -REPORT_SECONDS) < REPORT_SECONDS:
+        if (
+            now - self._unresponsive_reported_at.get(process, -MIN_REPORT_INTERVAL_SECONDS)
+            < MIN_REPORT_INTERVAL_SECONDS
+        ):
             return False
-        self._silence_reported_at.put(process, now)
+        self._unresponsive_reported_at.put(process, now)
         return True

@@ -13,8 +13,8 @@ from raylite.policies.catalogue import RouteEntry
 from raylite.policies.errors import Error
 from raylite.policies.lru import SqlCache
 from raylite.policies.regions import Regions
-from raylite.policies.routes import CLIENT_ROUTES, replicas_and_primary
-from raylite.policies.system import REGISTRY
+from raylite.policies.routes import MAX_ROUTES_PER_CLIENT, replicas_and_primary
+from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router.query.ports import Route
 
 MAX_REQUESTS_IN_FLIGHT: Final = 16
@@ -22,20 +22,20 @@ MAX_REQUESTS_IN_FLIGHT: Final = 16
 
 The next session read repeats a request that was dropped.
 """
-REPEAT_REQUEST_SECONDS: Final = 5.0
+REQUEST_RETRY_INTERVAL_SECONDS: Final = 5.0
 """Time after which a replica that has not appeared is requested again."""
 
 
 def on_demand_replica_region(entry: RouteEntry, region: str, regions: Regions) -> str:
     """Return the region whose on-demand replica a client in `region` should start, or ""."""
-    if not entry.on_demand or region in entry.on_demand:
-        return region if entry.on_demand else ""
+    if not entry.on_demand_regions or region in entry.on_demand_regions:
+        return region if entry.on_demand_regions else ""
 
     def distance_ms(other: str) -> float:
         found = regions.round_trip_ms(region, other)
         return math.inf if found is None else found
 
-    nearest = min(entry.on_demand, key=distance_ms)
+    nearest = min(entry.on_demand_regions, key=distance_ms)
     return (
         nearest
         if distance_ms(nearest) < min(distance_ms(one.region) for one in replicas_and_primary(entry))
@@ -47,8 +47,8 @@ class ReplicaStartRequester:
     """Asks the registry to start on-demand replicas, once each and in the background. No query waits for that."""
 
     def __init__(self, call: ActorCall) -> None:
-        self._call, self._loop = call, asyncio.get_running_loop()
-        self._next_request_at: SqlCache[float] = SqlCache(CLIENT_ROUTES)
+        self._call_actor, self._loop = call, asyncio.get_running_loop()
+        self._next_request_at: SqlCache[float] = SqlCache(MAX_ROUTES_PER_CLIENT)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._is_closed = False
 
@@ -57,13 +57,15 @@ class ReplicaStartRequester:
 
         Any thread may call this.
         """
-        key = f"{route.database_id}:{route.on_demand}"
+        key = f"{route.database_id}:{route.on_demand_replica_region}"
         if boottime() >= self._next_request_at.get(key, 0.0) and len(self._tasks) < MAX_REQUESTS_IN_FLIGHT:
-            self._next_request_at.put(key, boottime() + REPEAT_REQUEST_SECONDS)
+            self._next_request_at.put(key, boottime() + REQUEST_RETRY_INTERVAL_SECONDS)
             with contextlib.suppress(RuntimeError):  # the event loop has closed
-                self._loop.call_soon_threadsafe(self._start, key, name, route.on_demand)
+                self._loop.call_soon_threadsafe(
+                    self._start_request_task, key, name, route.on_demand_replica_region
+                )
 
-    def _start(self, key: str, name: str, region: str) -> None:
+    def _start_request_task(self, key: str, name: str, region: str) -> None:
         if len(self._tasks) >= MAX_REQUESTS_IN_FLIGHT:
             self._next_request_at.pop(key, None)
         elif key not in self._tasks and not self._is_closed:
@@ -72,7 +74,7 @@ class ReplicaStartRequester:
 
     async def _send(self, name: str, region: str) -> None:
         with contextlib.suppress(Error):
-            await self._call(REGISTRY, "open_replica", name, region)
+            await self._call_actor(REGISTRY_ACTOR_NAME, "open_replica", name, region)
 
     async def close(self) -> None:
         """Cancel the requests in flight."""

@@ -6,8 +6,8 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 
-from raylite.policies.catalogue import Placement, RouteEntry
-from raylite.policies.freshness import Health
+from raylite.policies.catalogue import ActorPlacement, RouteEntry
+from raylite.policies.freshness import ActorHealth
 from raylite.policies.regions import Regions
 from raylite.policies.routes import assumed_health, replicas_and_primary
 from raylite.policies.routing import Candidate
@@ -23,53 +23,62 @@ class RouteCache:
     A route is ranked on first use, and again after its record, the policy or a round trip has changed.
 
     Attributes:
-        ranked_routes: The ranked routes by database name. Any thread may look one up, and call `rank` if it is missing.
+        ranked_routes: The ranked routes by database name. Any thread may look one up, and call `rank_and_cache_route`
+            if it is missing.
     """
 
     def __init__(self, routing: RoutingTableWatcher, region: str, regions: Regions) -> None:
-        self._routing, self._region, self._regions = routing, region, regions
+        self._routing_table, self._region, self._regions = routing, region, regions
         self.ranked_routes: dict[str, Route] = {}
-        self._changes = 0
+        self._invalidation_count = 0
         self._cached_round_trips_ms: list[Mapping[str, float]] = []
         self.round_trips = RoundTripSamples(self._on_round_trip_change)
-        routing.listeners.append(self._invalidate)
+        routing.route_change_listeners.append(self._invalidate)
 
-    def rank(self, name: str) -> Route | None:
+    def rank_and_cache_route(self, name: str) -> Route | None:
         """Rank a database's primary and replicas with the routing policy, and cache and return the resulting route.
 
         Return None if no route is known, or if the registry and the routing actor disagree about it. Any thread may
         call this.
         """
-        changes, record = self._changes, self._routing.records.get(name)
-        if record is None or record.is_disputed or (entry := record.route) is None:
+        changes, record = self._invalidation_count, self._routing_table.records.get(name)
+        if record is None or record.has_route_conflict or (entry := record.route) is None:
             return None
         record.is_recently_used = True
         ranked = self.ranked_routes
         route = ranked[name] = self._build_ranked_route(entry, record.health)
-        if changes != self._changes:  # the event loop may have invalidated the route before it was stored
+        if (
+            changes != self._invalidation_count
+        ):  # the event loop may have invalidated the route before it was stored
             ranked.pop(name, None)
         return route
 
     async def fetch(self, name: str) -> Route:
         """Return a database's ranked route, and wake the database if it is hibernating.
 
-        Raise the same errors as `RoutingTableWatcher.entry`.
+        Raise the same errors as `RoutingTableWatcher.get_route`.
         """
-        entry = await self._routing.entry(name)
-        return self.ranked_routes.get(name) or self.rank(name) or self._build_ranked_route(entry, {})
+        entry = await self._routing_table.get_route(name)
+        return (
+            self.ranked_routes.get(name)
+            or self.rank_and_cache_route(name)
+            or self._build_ranked_route(entry, {})
+        )
 
-    def _build_ranked_route(self, entry: RouteEntry, health: Mapping[str, Health]) -> Route:
-        routing, shortest_ms = self._routing, self._cached_round_trips_ms
+    def _build_ranked_route(self, entry: RouteEntry, health: Mapping[str, ActorHealth]) -> Route:
+        routing, shortest_ms = self._routing_table, self._cached_round_trips_ms
         if not shortest_ms:
             shortest_ms.append(self.round_trips.shortest_ms())
-        copies = candidates(entry, health, shortest_ms[0], routing.silent_hosts)
+        copies = build_routing_candidates(entry, health, shortest_ms[0], routing.unresponsive_hosts)
         route = Route.from_candidates(
             entry.database_id, entry.primary.actor, copies, routing.policy, self._region
         )
         return msgspec.structs.replace(
             route,
-            is_hosted=any(one.host for one in replicas_and_primary(entry) if one.actor == route.nearest[0]),
-            on_demand=on_demand_replica_region(entry, self._region, self._regions),
+            is_nearest_actor_hosted=any(
+                one.host for one in replicas_and_primary(entry) if one.actor == route.actors_nearest_first[0]
+            ),
+            on_demand_replica_region=on_demand_replica_region(entry, self._region, self._regions),
         )
 
     def _on_round_trip_change(self) -> None:
@@ -77,16 +86,16 @@ class RouteCache:
         self._invalidate(None)
 
     def _invalidate(self, name: str | None) -> None:
-        self._changes += 1
+        self._invalidation_count += 1
         if name is None:
             self.ranked_routes = {}
         else:
             self.ranked_routes.pop(name, None)
 
 
-def candidates(
+def build_routing_candidates(
     entry: RouteEntry,
-    health: Mapping[str, Health],
+    health: Mapping[str, ActorHealth],
     round_trips_ms: Mapping[str, float],
     silent_hosts: Collection[str] = (),
 ) -> tuple[Candidate, ...]:
@@ -95,7 +104,7 @@ def candidates(
     A hosted actor gets the round-trip time of its host.
     """
 
-    def candidate(one: Placement) -> Candidate:
+    def candidate(one: ActorPlacement) -> Candidate:
         known = health.get(one.actor) or assumed_health(entry, one)
         measured = round_trips_ms.get(one.host, round_trips_ms.get(one.actor))
         alive = known.alive and one.host not in silent_hosts

@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from raylite.actors.ports.actors import RoutingMethods
-from raylite.actors.ports.rpc import ActorCall, remote
+from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.routes import RouteChanges
-from raylite.policies.system import ROUTING
+from raylite.policies.system import ROUTING_ACTOR_NAME
 
 SUBSCRIBE_DELAY_SECONDS: Final = 0.05
 """The delay before subscribing to new databases, so that it does not compete with a database's first query."""
@@ -31,58 +31,64 @@ class RouteSubscription:
     def __init__(
         self, call: ActorCall, names: Collection[str], apply: Callable[[RouteChanges], None]
     ) -> None:
-        self._call, self._names, self._apply = call, names, apply
-        self._subscription, self._version, self._sequence = "", 0, 0
-        self._unsent_names: dict[str, None] = {}
-        self._unsent_names_event = asyncio.Event()
+        self._call_actor, self._database_names, self._on_route_changes = call, names, apply
+        self._subscription_id, self._routing_table_version, self._update_sequence_number = "", 0, 0
+        self._unsent_name_changes: dict[str, None] = {}
+        self._name_change_event = asyncio.Event()
         self.is_connected = False
 
-    def changed(self, name: str) -> None:
+    def on_database_added_or_removed(self, name: str) -> None:
         """Queue a subscription update for a database that was added to `names` or removed from it."""
-        if self._subscription:  # otherwise all names are sent once there is one
-            self._unsent_names[name] = None
-            self._unsent_names_event.set()
-            if len(self._unsent_names) > 2 * len(
-                self._names
+        if self._subscription_id:  # otherwise all names are sent once there is one
+            self._unsent_name_changes[name] = None
+            self._name_change_event.set()
+            if len(self._unsent_name_changes) > 2 * len(
+                self._database_names
             ):  # the routing actor is down: start again when it is back
-                self._subscription, self._unsent_names = "", {}
+                self._subscription_id, self._unsent_name_changes = "", {}
 
     async def poll(self) -> None:
         """Long-poll the routing actor for route changes, and apply them. Run until cancelled."""
         while True:
-            routing = remote(
-                RoutingMethods, self._call, ROUTING, limits.ROUTE_POLL_SECONDS + limits.CALL_SECONDS
+            routing = make_actor_proxy(
+                RoutingMethods,
+                self._call_actor,
+                ROUTING_ACTOR_NAME,
+                limits.ROUTE_POLL_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,
             )
             try:
-                changes = await routing.watch(self._subscription, self._version)
+                changes = await routing.watch(self._subscription_id, self._routing_table_version)
             except Error:
                 self.is_connected = False
-                await asyncio.sleep(limits.RETRY_SECONDS)
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
                 continue
-            if changes.subscription != self._subscription:
-                self._subscription, self._unsent_names = changes.subscription, dict.fromkeys(self._names)
-                self._unsent_names_event.set()
-            self._version, self.is_connected = changes.version, True
-            self._apply(changes)
+            if changes.subscription_id != self._subscription_id:
+                self._subscription_id, self._unsent_name_changes = (
+                    changes.subscription_id,
+                    dict.fromkeys(self._database_names),
+                )
+                self._name_change_event.set()
+            self._routing_table_version, self.is_connected = changes.version, True
+            self._on_route_changes(changes)
             await asyncio.sleep(POLL_PAUSE_SECONDS)
 
-    async def send_name_changes(self) -> None:
+    async def send_subscription_updates(self) -> None:
         """Tell the routing actor which databases were added to the subscription or removed. Run until cancelled."""
         while True:
-            await self._unsent_names_event.wait()
+            await self._name_change_event.wait()
             await asyncio.sleep(SUBSCRIBE_DELAY_SECONDS)
-            self._unsent_names_event.clear()
-            batch, self._unsent_names = self._unsent_names, {}
+            self._name_change_event.clear()
+            batch, self._unsent_name_changes = self._unsent_name_changes, {}
             if not batch:
                 continue
-            add = [name for name in batch if name in self._names]
-            remove = [name for name in batch if name not in self._names]
-            self._sequence += 1
+            add = [name for name in batch if name in self._database_names]
+            remove = [name for name in batch if name not in self._database_names]
+            self._update_sequence_number += 1
             try:
-                await remote(RoutingMethods, self._call, ROUTING).subscribe(
-                    self._subscription, self._sequence, add, remove
+                await make_actor_proxy(RoutingMethods, self._call_actor, ROUTING_ACTOR_NAME).subscribe(
+                    self._subscription_id, self._update_sequence_number, add, remove
                 )
             except Error:
                 for name in batch:
-                    self.changed(name)
-                await asyncio.sleep(limits.RETRY_SECONDS)
+                    self.on_database_added_or_removed(name)
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)

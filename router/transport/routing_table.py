@@ -17,26 +17,26 @@ from typing import Any, Final, cast
 
 import cloudpickle
 
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, Placement, RouteEntry
+from raylite.policies.catalogue import ActorPlacement, DatabaseEntry, RouteEntry
 from raylite.policies.errors import DatabaseNotFound, Error, Unavailable, Unreachable
-from raylite.policies.freshness import Health
-from raylite.policies.routes import CLIENT_ROUTES, RouteChanges, replicas_and_primary
+from raylite.policies.freshness import ActorHealth
+from raylite.policies.routes import MAX_ROUTES_PER_CLIENT, RouteChanges, replicas_and_primary
 from raylite.policies.routing import Nearest, RoutingPolicy
 from raylite.policies.system import Settings
 from raylite.router import backends
 from raylite.router.transport.lookup_budget import RegistryLookupBudget
 from raylite.router.transport.route_feed import RouteSubscription
 
-STALE_CHANGE_WINDOW_SECONDS: Final = 2.0
+STALE_ROUTE_CHANGE_WINDOW_SECONDS: Final = 2.0
 """How long after a registry response a different route from the routing actor is suspected of being stale.
 
 This holds even if the routing actor has sent a matching route in between.
 """
-DISPUTE_DELAY_SECONDS: Final = 0.25
+ROUTE_CONFLICT_CHECK_DELAY_SECONDS: Final = 0.25
 """How long to let the routing actor catch up before the registry is asked which of two routes is current."""
-RECHECK_SECONDS: Final = 1.0
+MIN_RECHECK_INTERVAL_SECONDS: Final = 1.0
 """The shortest time between two lookups of a database that keeps failing."""
 MAX_LOOKUPS_IN_FLIGHT: Final = 32
 """Maximum number of route lookups (`Registry.wake`) that one client has in flight."""
@@ -51,63 +51,65 @@ class RouteRecord:
         route: The route in use, or None if the database must be looked up.
         health: The health of the route's primary and replicas by actor name. It is replaced, never changed.
         is_recently_used: Whether the route was ranked or looked up since it last came up for eviction.
-        is_disputed: Whether `route` is waiting to be checked with the registry.
-        published: The last route from the routing actor. `publication_count` counts these.
+        has_route_conflict: Whether `route` is waiting to be checked with the registry.
+        last_published_route: The last route from the routing actor. `publication_count` counts these.
         is_confirmed_by_routing_actor: Whether the routing actor has agreed with the registry's last response.
         registry_responded_at: The time of that response.
-        lookup: The call of `Registry.wake` in flight.
+        registry_lookup_task: The call of `Registry.wake` in flight.
         failed_primary: The primary whose failure caused the last lookup, until the database responds.
         next_recheck_at: The earliest time for another such lookup.
         next_immediate_retry_at: The earliest time at which a query whose route was withdrawn skips its backoff again.
-        changed: Completes at the next change of `route`, or when a lookup succeeds.
+        route_change_future: Completes at the next change of `route`, or when a lookup succeeds.
     """
 
     route: RouteEntry | None = None
-    health: Mapping[str, Health] = {}
-    is_recently_used = is_disputed = False
-    published: RouteEntry | None = None
+    health: Mapping[str, ActorHealth] = {}
+    is_recently_used = has_route_conflict = False
+    last_published_route: RouteEntry | None = None
     publication_count = 0
     is_confirmed_by_routing_actor = True
     registry_responded_at = next_recheck_at = next_immediate_retry_at = -math.inf
-    lookup: asyncio.Task[RouteEntry] | None = None
-    failed_primary: Placement | None = None
-    changed: asyncio.Future[None] | None = None
+    registry_lookup_task: asyncio.Task[RouteEntry] | None = None
+    failed_primary: ActorPlacement | None = None
+    route_change_future: asyncio.Future[None] | None = None
 
 
 class RoutingTableWatcher:
-    """Keeps the routes of a client's `CLIENT_ROUTES` most recently used databases up to date, on one event loop.
+    """Keeps the routes of a client's `MAX_ROUTES_PER_CLIENT` most recently used databases up to date, on one event
+    loop.
 
     Attributes:
         records: The records by database name. Any thread may look one up.
         policy: The routing policy.
-        silent_hosts: The hosts that do not respond to the routing actor.
-        listeners: Called with a name after its record has changed, and with None after a change that affects all.
+        unresponsive_hosts: The hosts that do not respond to the routing actor.
+        route_change_listeners: Called with a name after its record has changed, and with None after a change that
+            affects all.
     """
 
-    def __init__(self, settings: Settings, peers: Peers) -> None:
+    def __init__(self, settings: Settings, peers: PeerActorClient) -> None:
         self._settings, self._peers, self._loop = settings, peers, asyncio.get_running_loop()
         self.records: dict[str, RouteRecord] = {}
         self.policy: RoutingPolicy = Nearest(settings.regions)
-        self.silent_hosts: frozenset[str] = frozenset()
-        self.listeners: list[Callable[[str | None], None]] = []
+        self.unresponsive_hosts: frozenset[str] = frozenset()
+        self.route_change_listeners: list[Callable[[str | None], None]] = []
         self._pickled_policy = b""
         self._records_by_database_id: dict[str, RouteRecord] = {}
-        self._recent_names: deque[str] = deque()
+        self._recently_used_databases: deque[str] = deque()
         self._eviction_candidates: deque[str] = deque()
-        self._dispute_due_times: OrderedDict[str, float] = OrderedDict()
-        self._dispute_event = asyncio.Event()
-        self._lookup_budget, self._lookup_slots = (
+        self._route_conflict_check_times: OrderedDict[str, float] = OrderedDict()
+        self._route_conflict_event = asyncio.Event()
+        self._lookup_budget, self._lookup_semaphore = (
             RegistryLookupBudget(),
             asyncio.Semaphore(MAX_LOOKUPS_IN_FLIGHT),
         )
-        self._closed_replicas_at = -math.inf
-        self._subscription = RouteSubscription(peers.call, self.records.keys(), self._apply)
+        self._dead_replicas_closed_at = -math.inf
+        self._subscription = RouteSubscription(peers.call, self.records.keys(), self._apply_route_changes)
         self._tasks: dict[asyncio.Task[Any], None] = {
             self._loop.create_task(work): None
             for work in (
                 self._subscription.poll(),
-                self._subscription.send_name_changes(),
-                self._resolve_disputes(),
+                self._subscription.send_subscription_updates(),
+                self._resolve_route_conflicts(),
             )
         }
 
@@ -116,19 +118,21 @@ class RoutingTableWatcher:
         """Whether the last poll of the routing actor succeeded."""
         return self._subscription.is_connected
 
-    def known(self, name: str) -> RouteEntry | None:
+    def cached_route(self, name: str) -> RouteEntry | None:
         """Return the cached route for a database id or name.
 
         Return None if there is none, or if the registry and the routing actor disagree about it.
         """
         record = self._records_by_database_id.get(name) or self.records.get(name)
-        return None if record is None or record.is_disputed else record.route
+        return None if record is None or record.has_route_conflict else record.route
 
-    def remember(self, entry: DatabaseEntry) -> None:
+    def cache_route_from_registry(self, entry: DatabaseEntry) -> None:
         """Cache the route in a catalog entry from the registry, so that the database's first query needs no lookup."""
-        self._apply_registry_route(entry.name, self._get_or_create_record(entry.name), _route_of(entry))
+        self._apply_registry_route(
+            entry.name, self._get_or_create_record(entry.name), _route_from_catalog_entry(entry)
+        )
 
-    async def entry(self, name: str) -> RouteEntry:
+    async def get_route(self, name: str) -> RouteEntry:
         """Return a database's route. Without one, ask the registry to wake the database.
 
         Raises:
@@ -137,14 +141,14 @@ class RoutingTableWatcher:
         """
         record = self._get_or_create_record(name)
         if record.route is not None and not self.is_receiving_changes:  # changes are being missed
-            is_old = self._loop.time() - record.registry_responded_at > RECHECK_SECONDS
+            is_old = self._loop.time() - record.registry_responded_at > MIN_RECHECK_INTERVAL_SECONDS
             if is_old and (lookup := self._recheck_route(name, record)) is not None:
-                await asyncio.wait([lookup], timeout=limits.ROUTE_WAIT_SECONDS)
-        route = record.route or await self._first_route(name, record)
-        self._remember_hosts(route)
+                await asyncio.wait([lookup], timeout=limits.ROUTE_LOOKUP_TIMEOUT_SECONDS)
+        route = record.route or await self._wait_for_initial_route(name, record)
+        self._record_actor_hosts(route)
         return route
 
-    async def await_change(self, name: str, seconds: float, *, had_route: bool) -> None:
+    async def wait_for_route_change(self, name: str, seconds: float, *, had_route: bool) -> None:
         """Wait at most `seconds` for a new route to an unresponsive database.
 
         Ask the registry if the lookup budget allows.
@@ -152,27 +156,27 @@ class RoutingTableWatcher:
         record, now = self._get_or_create_record(name), self._loop.time()
         if record.route is None and had_route and now >= record.next_immediate_retry_at:
             record.next_immediate_retry_at = (
-                now + RECHECK_SECONDS
+                now + MIN_RECHECK_INTERVAL_SECONDS
             )  # the route has just been withdrawn, so `entry` wakes it
             return
         self._recheck_route(name, record)
-        await asyncio.wait([self._next_change(record)], timeout=seconds)
+        await asyncio.wait([self._next_route_change_future(record)], timeout=seconds)
 
-    def responded(self, name: str) -> None:
+    def on_database_responded(self, name: str) -> None:
         """Record that a database has responded again, so that its next failure causes a registry lookup at once."""
         record = self.records.get(name)
         if record is not None and record.failed_primary is not None:
-            self._lookup_budget.refund(record.failed_primary)
+            self._lookup_budget.refund_token(record.failed_primary)
             record.failed_primary, record.next_recheck_at = None, -math.inf
 
-    async def report_silent(self, name: str) -> None:
+    async def report_unresponsive_primaries(self, name: str) -> None:
         """Report an unresponsive primary to the registry, unless its process has just been reported. Never raise."""
         record = self._get_or_create_record(name)
-        if record.route is None or self._lookup_budget.try_claim_silence_report(
+        if record.route is None or self._lookup_budget.try_claim_unresponsive_report(
             record.route.primary, self._loop.time()
         ):
-            await asyncio.wait([self._look_up(name, record)])  # the database may be hibernating
-            await self._peers.report_missing(name)
+            await asyncio.wait([self._start_or_join_lookup(name, record)])  # the database may be hibernating
+            await self._peers.report_primary_missing(name)
 
     async def close(self) -> None:
         """Stop polling, and cancel all lookups."""
@@ -185,34 +189,34 @@ class RoutingTableWatcher:
     def _get_or_create_record(self, name: str) -> RouteRecord:
         record = self.records.get(name)
         if record is None:
-            self._evict()
+            self._evict_record_if_full()
             record = self.records[name] = RouteRecord()
-            self._recent_names.append(name)
-            self._subscription.changed(name)
+            self._recently_used_databases.append(name)
+            self._subscription.on_database_added_or_removed(name)
         record.is_recently_used = True
         return record
 
-    def _evict(self) -> None:
+    def _evict_record_if_full(self) -> None:
         """Evict one record if the cache is full, in approximate LRU order.
 
         The names move from a queue of recent ones to a queue of candidates for eviction, each half the cache's size.
         A candidate that is used before it reaches the front of its queue becomes recent again.
         """
         while True:
-            while len(self._recent_names) >= CLIENT_ROUTES // 2:
-                self._eviction_candidates.append(name := self._recent_names.popleft())
+            while len(self._recently_used_databases) >= MAX_ROUTES_PER_CLIENT // 2:
+                self._eviction_candidates.append(name := self._recently_used_databases.popleft())
                 self.records[name].is_recently_used = False
                 self._notify_listeners(name)  # the next query ranks the route again, and so marks it as used
-            if len(self.records) < CLIENT_ROUTES:
+            if len(self.records) < MAX_ROUTES_PER_CLIENT:
                 return
             record = self.records[name := self._eviction_candidates.popleft()]
             if record.is_recently_used:
-                self._recent_names.append(name)
+                self._recently_used_databases.append(name)
                 continue
             self._set_route(name, record, None)
             del self.records[name]
-            self._dispute_due_times.pop(name, None)
-            self._subscription.changed(name)
+            self._route_conflict_check_times.pop(name, None)
+            self._subscription.on_database_added_or_removed(name)
 
     def _set_route(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
         if route != record.route:
@@ -224,50 +228,52 @@ class RoutingTableWatcher:
             record.route = route
             if route is not None:
                 self._records_by_database_id[route.database_id] = record
-                self._remember_hosts(route)
+                self._record_actor_hosts(route)
             _wake_waiters(record)
         self._notify_listeners(name)
 
-    def _remember_hosts(self, route: RouteEntry) -> None:
+    def _record_actor_hosts(self, route: RouteEntry) -> None:
         for copy in replicas_and_primary(route):
             self._peers.remember_host(copy.actor, copy.host)
 
     def _notify_listeners(self, name: str | None) -> None:
-        for listener in self.listeners:
+        for listener in self.route_change_listeners:
             listener(name)
 
-    def _next_change(self, record: RouteRecord) -> asyncio.Future[None]:
-        if record.changed is None:
-            record.changed = self._loop.create_future()
-        return record.changed
+    def _next_route_change_future(self, record: RouteRecord) -> asyncio.Future[None]:
+        if record.route_change_future is None:
+            record.route_change_future = self._loop.create_future()
+        return record.route_change_future
 
     # The registry
 
-    async def _first_route(self, name: str, record: RouteRecord) -> RouteEntry:
+    async def _wait_for_initial_route(self, name: str, record: RouteRecord) -> RouteEntry:
         """Wait for a database's initial route, from the registry or the routing actor, whichever responds first."""
-        lookup = self._look_up(name, record)
+        lookup = self._start_or_join_lookup(name, record)
         while record.route is None and not lookup.done():
-            either: list[asyncio.Future[Any]] = [lookup, self._next_change(record)]
+            either: list[asyncio.Future[Any]] = [lookup, self._next_route_change_future(record)]
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
         if record.route is not None:
             return record.route
         if lookup.cancelled():
             raise Unreachable(f"database {name!r}", "the client shut down before the database was found")
         if isinstance(lookup.exception(), Unavailable) and not record.publication_count:
-            await asyncio.wait([self._next_change(record)], timeout=limits.ROUTE_WAIT_SECONDS)
+            await asyncio.wait(
+                [self._next_route_change_future(record)], timeout=limits.ROUTE_LOOKUP_TIMEOUT_SECONDS
+            )
         return record.route or lookup.result()
 
     def _recheck_route(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry] | None:
         """Start a registry lookup for a route that may be stale, if the rate limit for lookups allows it."""
         route, now = record.route, self._loop.time()
-        if route is None or record.lookup is not None or now < record.next_recheck_at:
+        if route is None or record.registry_lookup_task is not None or now < record.next_recheck_at:
             return None
-        if not self._lookup_budget.take(route.primary, now):
+        if not self._lookup_budget.try_take_token(route.primary, now):
             return None
-        record.failed_primary, record.next_recheck_at = route.primary, now + RECHECK_SECONDS
-        return self._look_up(name, record)
+        record.failed_primary, record.next_recheck_at = route.primary, now + MIN_RECHECK_INTERVAL_SECONDS
+        return self._start_or_join_lookup(name, record)
 
-    def _look_up(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry]:
+    def _start_or_join_lookup(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry]:
         """Return the task that looks up a database's route in the registry, and start it if none is running.
 
         All queries for the database share the task, and it continues if a query stops waiting.
@@ -278,15 +284,15 @@ class RoutingTableWatcher:
             if not task.cancelled():
                 task.exception()  # every waiter may have left
 
-        if record.lookup is None:
-            record.lookup = self._loop.create_task(self._wake_database(name, record))
-            self._tasks[record.lookup] = None
-            record.lookup.add_done_callback(ended)
-        return record.lookup
+        if record.registry_lookup_task is None:
+            record.registry_lookup_task = self._loop.create_task(self._wake_database(name, record))
+            self._tasks[record.registry_lookup_task] = None
+            record.registry_lookup_task.add_done_callback(ended)
+        return record.registry_lookup_task
 
     async def _wake_database(self, name: str, record: RouteRecord) -> RouteEntry:
         try:
-            async with asyncio.timeout(2 * limits.CALL_SECONDS), self._lookup_slots:
+            async with asyncio.timeout(2 * limits.ACTOR_CALL_TIMEOUT_SECONDS), self._lookup_semaphore:
                 entry = await self._peers.registry().wake(name)
         except TimeoutError:
             raise Unreachable(
@@ -297,11 +303,11 @@ class RoutingTableWatcher:
             raise
         except Unavailable:
             is_useless = record.route is None or record.failed_primary is not None
-            if is_useless and record.published is not None and self.records.get(name) is record:
-                self._set_route(name, record, record.published)
+            if is_useless and record.last_published_route is not None and self.records.get(name) is record:
+                self._set_route(name, record, record.last_published_route)
             raise
         finally:
-            record.lookup = None
+            record.registry_lookup_task = None
         self._apply_registry_route(name, record, entry.route)
         _wake_waiters(record)  # a database that has woken in the same place has the same route
         return entry.route
@@ -314,84 +320,90 @@ class RoutingTableWatcher:
         if self.records.get(name) is not record:  # it was evicted during the call
             return
         record.registry_responded_at = self._loop.time()
-        record.is_confirmed_by_routing_actor = record.publication_count > 0 and record.published == route
-        record.is_disputed = False
+        record.is_confirmed_by_routing_actor = (
+            record.publication_count > 0 and record.last_published_route == route
+        )
+        record.has_route_conflict = False
         if (
             record.publication_count and not record.is_confirmed_by_routing_actor
         ):  # the response may be the older of the two
-            self._schedule_dispute_check(name)
+            self._schedule_route_conflict_check(name)
         self._set_route(name, record, route)
 
     # The routing actor
 
-    def _apply(self, changes: RouteChanges) -> None:
-        if changes.policy is not None and changes.policy != self._pickled_policy:
-            self._pickled_policy = changes.policy
-            self.policy = _load_routing_policy(changes.policy) or Nearest(self._settings.regions)
+    def _apply_route_changes(self, changes: RouteChanges) -> None:
+        if changes.pickled_policy is not None and changes.pickled_policy != self._pickled_policy:
+            self._pickled_policy = changes.pickled_policy
+            self.policy = _load_routing_policy(changes.pickled_policy) or Nearest(self._settings.regions)
             self._notify_listeners(None)
-        if changes.silent_hosts != self.silent_hosts:
-            self.silent_hosts = changes.silent_hosts
+        if changes.unresponsive_hosts != self.unresponsive_hosts:
+            self.unresponsive_hosts = changes.unresponsive_hosts
             self._notify_listeners(None)
         now = self._loop.time()
         for name, route in changes.routes.items():
             if (record := self.records.get(name)) is None:
                 continue
             actors = [copy.actor for copy in replicas_and_primary(route)] if route else []
-            record.health = {actor: changes.health[actor] for actor in actors if actor in changes.health}
-            record.published, record.publication_count = route, record.publication_count + 1
-            record.is_disputed = _may_be_stale(route, record, now)
-            if record.is_disputed:
-                self._schedule_dispute_check(name)
+            record.health = {
+                actor: changes.health_by_actor[actor] for actor in actors if actor in changes.health_by_actor
+            }
+            record.last_published_route, record.publication_count = route, record.publication_count + 1
+            record.has_route_conflict = _may_be_stale_route(route, record, now)
+            if record.has_route_conflict:
+                self._schedule_route_conflict_check(name)
                 self._notify_listeners(name)
             else:
                 record.is_confirmed_by_routing_actor = True
-                self._dispute_due_times.pop(name, None)
+                self._route_conflict_check_times.pop(name, None)
                 self._set_route(name, record, route)
-        if now - self._closed_replicas_at >= limits.IN_PROCESS_STALE_SECONDS:
-            self._closed_replicas_at = now
+        if now - self._dead_replicas_closed_at >= limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS:
+            self._dead_replicas_closed_at = now
             backends.close_dead_replicas()
 
-    def _schedule_dispute_check(self, name: str) -> None:
-        self._dispute_due_times.setdefault(name, self._loop.time() + DISPUTE_DELAY_SECONDS)
-        self._dispute_event.set()
+    def _schedule_route_conflict_check(self, name: str) -> None:
+        self._route_conflict_check_times.setdefault(
+            name, self._loop.time() + ROUTE_CONFLICT_CHECK_DELAY_SECONDS
+        )
+        self._route_conflict_event.set()
 
-    async def _resolve_disputes(self) -> None:
+    async def _resolve_route_conflicts(self) -> None:
         """Ask the registry again for each route on which it and the routing actor disagree.
 
         Routes are checked one at a time, and no hibernating database is woken.
         """
         while True:
-            if not self._dispute_due_times:
-                self._dispute_event.clear()
-                await self._dispute_event.wait()
+            if not self._route_conflict_check_times:
+                self._route_conflict_event.clear()
+                await self._route_conflict_event.wait()
                 continue
-            name, due = next(iter(self._dispute_due_times.items()))
+            name, due = next(iter(self._route_conflict_check_times.items()))
             await asyncio.sleep(due - self._loop.time())
-            if self._dispute_due_times.get(name) == due:
-                del self._dispute_due_times[name]
-                await self._resolve_dispute(name, self.records[name])
+            if self._route_conflict_check_times.get(name) == due:
+                del self._route_conflict_check_times[name]
+                await self._resolve_route_conflict(name, self.records[name])
 
-    async def _resolve_dispute(self, name: str, record: RouteRecord) -> None:
+    async def _resolve_route_conflict(self, name: str, record: RouteRecord) -> None:
         before, route = (record.registry_responded_at, record.publication_count), None
         try:
             with contextlib.suppress(DatabaseNotFound):
                 entry = await self._peers.registry().lookup(name)
-                route = _route_of(entry) if entry.name == name else None
+                route = _route_from_catalog_entry(entry) if entry.name == name else None
         except Error:  # keep using the registry's last response
-            record.is_disputed = False
+            record.has_route_conflict = False
             if self.records.get(name) is record:
-                self._schedule_dispute_check(name)
-            await asyncio.sleep(RECHECK_SECONDS)
+                self._schedule_route_conflict_check(name)
+            await asyncio.sleep(MIN_RECHECK_INTERVAL_SECONDS)
             return
         if before == (
             record.registry_responded_at,
             record.publication_count,
         ):  # otherwise the newer event has decided
             self._apply_registry_route(name, record, route)
-            self._dispute_due_times.pop(name, None)
+            self._route_conflict_check_times.pop(name, None)
 
 
-def _may_be_stale(published: RouteEntry | None, record: RouteRecord, now: float) -> bool:
+def _may_be_stale_route(published: RouteEntry | None, record: RouteRecord, now: float) -> bool:
     """Return whether a route from the routing actor may be older than the one that came from the registry."""
     route = record.route
     if route is None or published == route:
@@ -400,17 +412,17 @@ def _may_be_stale(published: RouteEntry | None, record: RouteRecord, now: float)
         return True
     if published and (published.database_id, published.primary) == (route.database_id, route.primary):
         return False  # a later change of the replicas
-    return now - record.registry_responded_at < STALE_CHANGE_WINDOW_SECONDS
+    return now - record.registry_responded_at < STALE_ROUTE_CHANGE_WINDOW_SECONDS
 
 
-def _route_of(entry: DatabaseEntry) -> RouteEntry | None:
-    return None if entry.asleep or entry.members is None else entry.route
+def _route_from_catalog_entry(entry: DatabaseEntry) -> RouteEntry | None:
+    return None if entry.is_hibernating or entry.members is None else entry.route
 
 
 def _wake_waiters(record: RouteRecord) -> None:
-    if record.changed is not None:
-        record.changed.set_result(None)
-        record.changed = None
+    if record.route_change_future is not None:
+        record.route_change_future.set_result(None)
+        record.route_change_future = None
 
 
 def _load_routing_policy(policy: bytes) -> RoutingPolicy | None:

@@ -21,8 +21,8 @@ import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Unreachable
-from raylite.policies.status import ActorStatus, FileCheck, Verified
-from raylite.policies.system import REGISTRY
+from raylite.policies.status import ActorStatus, DatabaseFileCheck, Verified
+from raylite.policies.system import REGISTRY_ACTOR_NAME
 
 HEAL_SECONDS = 60.0
 """Once faults are over, all is well again within this time."""
@@ -72,7 +72,7 @@ async def _run(name: str, seed: int, seconds: float, grounds: Grounds, record: R
 
     chance = random.Random(seed)
     databases = {one: await raylite.connect_async(name, region=one) for one in REGIONS}
-    entry: DatabaseEntry = await ray_calls.call(REGISTRY, "lookup", name)
+    entry: DatabaseEntry = await ray_calls.call(REGISTRY_ACTOR_NAME, "lookup", name)
     setting = Setting(
         name, entry.database_id, REGIONS, grounds.data, grounds.rules, moves=bool(grounds.neighbours)
     )
@@ -159,7 +159,7 @@ async def _keep_awake(databases: Sequence[raylite.AsyncDatabase]) -> None:
 async def _compared(name: str) -> list[str]:
     """What is wrong with the copies; raises an `Error` if some do not answer, or are not at one bookmark yet."""
     actors = [f"primary:{name}", *(f"replica:{name}:{one}" for one in REGIONS)]
-    found: list[FileCheck] = await asyncio.gather(
+    found: list[DatabaseFileCheck] = await asyncio.gather(
         *(ray_calls.call(one, "check", seconds=10) for one in actors)
     )
     bookmarks = sorted({one.bookmark for one in found})

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator
 from pathlib import Path
 
 from raylite.actors.follower.recovery import scan_segment
-from raylite.actors.follower.segment import numbers, segment_path
+from raylite.actors.follower.segment import list_segment_numbers, segment_path
 from raylite.actors.storage.files import RealFileSystem
 
 LOCK_SECONDS = 5.0
@@ -42,10 +42,10 @@ def flip_journal(folder: Path, chance: random.Random) -> str:
     says that it was synced, so damage in it is a torn tail to whoever reads it.
     """
     files, places = RealFileSystem(), list[tuple[Path, int]]()
-    found = numbers(files, folder)
+    found = list_segment_numbers(files, folder)
     for number in found:
         scanned = scan_segment(files, folder, number, None)
-        certain = scanned.synced if number == found[-1] else scanned.end
+        certain = scanned.synced_offset if number == found[-1] else scanned.valid_end_offset
         places.append((segment_path(folder, number), certain))
     total = sum(certain for _, certain in places)
     if not total:

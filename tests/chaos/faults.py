@@ -198,7 +198,7 @@ class Faults:
         with self._quiet(), contextlib.suppress(raylite.Error):
             while time.monotonic() < until:
                 entry: DatabaseEntry = await ray_calls.call("registry", "lookup", self._setting.database)
-                if entry.asleep:
+                if entry.is_hibernating:
                     self._did("rest", self._setting.database)
                     return
                 await asyncio.sleep(chance.uniform(0.1, 0.5))
@@ -232,7 +232,10 @@ class Faults:
 
     async def _lose_disk(self, chance: random.Random) -> None:
         """One follower's, while all five have what they should; the primary dies while that follower joins anew."""
-        follower, seconds = chance.choice(FOLLOWERS), chance.uniform(0, 2 * limits.REJOIN_SECONDS)
+        follower, seconds = (
+            chance.choice(FOLLOWERS),
+            chance.uniform(0, 2 * limits.FOLLOWER_REJOIN_DELAY_SECONDS),
+        )
         if not await self._all_hold():
             self.counts["not lost"] += 1
             return

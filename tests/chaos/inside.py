@@ -20,7 +20,7 @@ from tests.chaos.wrong_streams import dialling, wrong_connection
 from raylite.actors.follower import journal
 from raylite.actors.platform import machine
 from raylite.actors.service import service
-from raylite.actors.stream import server, trunk_pool
+from raylite.actors.stream import server, socket_pool
 from raylite.actors.stream.handshake import Identity
 from raylite.router.transport import connections
 
@@ -53,15 +53,19 @@ def install_in_driver(folder: Path, undo: ExitStack) -> None:
     """In the process of the clients: streams only; `undo` gives it back what it had."""
     world = World(folder, DRIVER)
     undo.callback(_put, connections, connect=server.connect)
-    undo.callback(_put, trunk_pool, connect_trunk=server.connect_trunk)
-    undo.callback(_put, server, Connection=server.Connection, Trunk=server.Trunk)
+    undo.callback(_put, socket_pool, connect_multiplexed_socket=server.connect_multiplexed_socket)
+    undo.callback(_put, server, Connection=server.Connection, MultiplexedSocket=server.MultiplexedSocket)
     _put(connections, connect=dialling(world))
     _cut_sockets(world)
 
 
 def _cut_sockets(world: World) -> None:
-    _put(trunk_pool, connect_trunk=dialling(world, server.connect_trunk))
-    _put(server, Connection=wrong_connection(world), Trunk=wrong_connection(world, server.Trunk))
+    _put(socket_pool, connect_multiplexed_socket=dialling(world, server.connect_multiplexed_socket))
+    _put(
+        server,
+        Connection=wrong_connection(world),
+        MultiplexedSocket=wrong_connection(world, server.MultiplexedSocket),
+    )
 
 
 def _put(module: ModuleType, **ports: object) -> None:

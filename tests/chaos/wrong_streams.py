@@ -21,7 +21,7 @@ Dial = Callable[..., Awaitable[Connection]]
 
 
 def wrong_connection(world: World, kind: type = Connection) -> type:
-    """The class to have in the place of `Connection`, or of `Trunk`."""
+    """The class to have in the place of `Connection`, or of `MultiplexedSocket`."""
 
     class Here(kind):
         """What arrives while a cut lasts is taken after it, in order, as TCP would have it; so is the end."""
@@ -50,7 +50,7 @@ def wrong_connection(world: World, kind: type = Connection) -> type:
         def _take_held(self) -> None:
             """Hands on what is held, unless a cut lasts; looks again when that is over."""
             while self._held and self.is_open:
-                cut = world.cut(self.peer.actor, world.me)
+                cut = world.cut(self.peer.actor_name, world.me)
                 if cut is not None and not cut.breaks:
                     asyncio.get_running_loop().call_later(cut.until - time.monotonic(), self._take_held)
                     return
@@ -74,7 +74,7 @@ def dialling(world: World, connect: Dial = connect) -> Dial:
     """The function to have in the place of `connect`: through a cut nobody gets a hello."""
 
     async def dial(identity: Identity, endpoint: Endpoint, *arguments: Any, **others: Any) -> Connection:
-        until = time.monotonic() + others.get("seconds", limits.CONNECT_SECONDS)
+        until = time.monotonic() + others.get("seconds", limits.CONNECT_TIMEOUT_SECONDS)
         while (cut := _between(world, endpoint.host_actor or endpoint.actor)) is not None:
             if cut.breaks or cut.until > until:
                 await asyncio.sleep(0 if cut.breaks else until - time.monotonic())

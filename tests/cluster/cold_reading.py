@@ -20,9 +20,9 @@ def cold_rows(data_dir):
         with tempfile.TemporaryDirectory() as folder:
             archive = Archive(store, database_id)
             file = Path(folder) / "restored.db"
-            restore(archive, archive.inspect().newest.bookmark, RealFileSystem(), file)
+            restore(archive, archive.inspect().newest_restore_point.bookmark, RealFileSystem(), file)
             with closing(sqlite3.connect(file)) as connection:
                 return connection.execute(sql).fetchall()
 
-    databases = query(marker.read(store).registry_id, "SELECT name, id FROM databases")
+    databases = query(marker.read_store_owner(store).registry_id, "SELECT name, id FROM databases")
     return {name: [n for (n,) in query(one, "SELECT n FROM t ORDER BY n")] for name, one in databases}

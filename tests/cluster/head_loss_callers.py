@@ -76,7 +76,9 @@ def late_writer(trigger):
 
 def main(address, temp_dir, path, trigger, port):
     ray.init(address, _temp_dir=temp_dir, log_to_driver=False)
-    (url,) = background.run(gateway.serve(Listen("127.0.0.1", int(port), "", insecure=True)))
+    (url,) = background.run(
+        gateway.ensure_gateways_running(Listen("127.0.0.1", int(port), "", insecure=True))
+    )
     url += "/client/v4/accounts/raylite/d1/database/dedicated/query"
     dedicated, hosted = raylite.connect("dedicated"), raylite.connect("hosted")
     callers = {

@@ -67,7 +67,7 @@ def up():
     started = cli("up", "--regions", "enam")
     set_address("198.51.100.7")
     os.environ.update(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN=started["token"])
-    ray_private.reread_token()
+    ray_private.reread_auth_token()
     ray.init(started["address"], log_to_driver=False)  # the printed address works without raylite's help
     shop = create()
     check_node(started["dashboard"])

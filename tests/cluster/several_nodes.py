@@ -19,7 +19,7 @@ from ray.cluster_utils import Cluster as RayNodes
 import raylite
 from raylite.actors.cluster import nodes, ray_actors, ray_node, ray_private
 from raylite.actors.cluster.nodes import REGION_LABEL
-from raylite.router.cli.lifecycle.cluster import descendants
+from raylite.router.cli.lifecycle.cluster import descendant_pids
 
 NODES: Mapping[str, str] = {"a": "enam", "b": "enam", "c": "weur", "d": "weur", "e": "apac"}
 """Disks, with the region of the node that each is in."""
@@ -36,9 +36,9 @@ class SeveralNodes:
         self._environment.setenv("RAY_AUTH_MODE", "token")
         self._environment.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
         self._environment.setenv("RAY_worker_niceness", "0")
-        ray_private.reread_token()
+        ray_private.reread_auth_token()
         self._ray: Any = RayNodes()
-        with ray_node.adjusted_commands():
+        with ray_node.patch_ray_process_commands():
             for name in order:
                 self.add(name)
         self._ray.wait_for_nodes()
@@ -59,7 +59,7 @@ class SeveralNodes:
         """Ends a node's processes at once, its actors' too, and nothing is told to anybody."""
         node = self._nodes.pop(name)
         ray_itself = [one.process.pid for kind in node.all_processes.values() for one in kind]
-        family = [child for pid in ray_itself for child in descendants(pid)]
+        family = [child for pid in ray_itself for child in descendant_pids(pid)]
         for pid in family:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -67,9 +67,9 @@ class SeveralNodes:
 
     def where(self, actor: str) -> str:
         """The node where an actor is, by the name of its disk; "" if it is nowhere."""
-        handle = ray_actors.find(actor)
+        handle = ray_actors.find_actor_handle(actor)
         ids = {node.node_id: name for name, node in self._nodes.items()}
-        return "" if handle is None else ids.get(nodes.node_of(handle), "")
+        return "" if handle is None else ids.get(nodes.node_id_of_actor(handle), "")
 
     def command(self, *arguments: str) -> object:
         """What a command prints as JSON that is told where the cluster is."""
@@ -94,5 +94,5 @@ class SeveralNodes:
         raylite.shutdown()
         self._ray.shutdown()
         self._environment.undo()
-        ray_private.reread_token()
+        ray_private.reread_auth_token()
         assert "RAY_ADDRESS" not in os.environ

@@ -18,7 +18,7 @@ from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE
 
 import raylite
 from raylite.actors.cluster import nodes, ray_actors, ray_node, ray_private, system
-from raylite.policies.system import STORAGE_LABEL
+from raylite.policies.system import STORAGE_NODE_LABEL
 
 IDLE_SECONDS = 6
 SCRIPTS = (
@@ -57,7 +57,7 @@ def configuration(address):
         "available_node_types": {
             "ray.head.default": {"resources": {"CPU": 2}, "node_config": {}, "max_workers": 0},
             "compute": worker("compute", **{nodes.REGION_LABEL: "weur"}),
-            "storage": worker("storage", **{STORAGE_LABEL: "true"}),
+            "storage": worker("storage", **{STORAGE_NODE_LABEL: "true"}),
         },
         "auth": {},
         "docker": {},
@@ -91,11 +91,11 @@ def address(tmp_path):
         shared = {
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
-            **system.NODE_ENVIRONMENT,
+            **system.RAY_NODE_ENVIRONMENT_VARIABLES,
         }
         for name, value in shared.items():
             patch.setenv(name, value)
-        ray_private.reread_token()
+        ray_private.reread_auth_token()
         environment = {
             **os.environ,
             "AUTOSCALER_UPDATE_INTERVAL_S": "1",
@@ -117,7 +117,7 @@ def address(tmp_path):
                         process.kill()
             head.kill()
             head.wait()
-    ray_private.reread_token()
+    ray_private.reread_auth_token()
 
 
 def is_alive(node):
@@ -173,7 +173,7 @@ def test_worker_that_came_for_a_task_is_removed_while_a_database_is_in_use(addre
     client = Client.remote()
     worker = ray.get(client.use.remote(), timeout=120)
     assert set(nodes.actors_by_node()) == {HEAD}
-    for name in ("routing", "primary:shop", *ray_actors.named("host:"), "registry"):
+    for name in ("routing", "primary:shop", *ray_actors.list_actor_names("host:"), "registry"):
         restart(name)
     write()
     assert is_alive(worker)

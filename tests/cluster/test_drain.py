@@ -76,21 +76,25 @@ def registry(method: str, *arguments: object):
 
 
 def actors_on(node: str) -> list[str]:
-    found = {name: ray_actors.find(name) for name in ray_actors.named("")}
-    return [name for name, handle in found.items() if handle is not None and nodes.node_of(handle) == node]
+    found = {name: ray_actors.find_actor_handle(name) for name in ray_actors.list_actor_names("")}
+    return [
+        name
+        for name, handle in found.items()
+        if handle is not None and nodes.node_id_of_actor(handle) == node
+    ]
 
 
 def fill_the_node_of_the_registry(cluster: SeveralNodes, load: Load) -> tuple[str, str]:
     """Give that node a dedicated, a hosted and a hibernating database. Return its name and its id."""
-    name, node = cluster.where("registry"), nodes.node_of(ray_actors.find("registry"))
+    name, node = cluster.where("registry"), nodes.node_id_of_actor(ray_actors.find_actor_handle("registry"))
     assert name != "a", "the test cannot kill the head"
     background.run(load.add(f"idle-{name}", NODES[name], "shared", is_busy=False))
     background.run(load.add(f"guest-{name}", NODES[name], "shared"))
     background.run(load.add(f"own-{name}", NODES[name], "dedicated"))
-    until(lambda: registry("lookup", f"idle-{name}").asleep)
+    until(lambda: registry("lookup", f"idle-{name}").is_hibernating)
     until(lambda: f"replica:own-{name}:{NODES[name]}" in actors_on(node))
     there = actors_on(node)
-    assert {"registry", f"primary:own-{name}", registry("lookup", f"guest-{name}").host} <= {*there}
+    assert {"registry", f"primary:own-{name}", registry("lookup", f"guest-{name}").primary_host} <= {*there}
     assert {*followers_of(registry("lookup", f"idle-{name}").members)} & {*there}
     return name, node
 
@@ -98,7 +102,7 @@ def fill_the_node_of_the_registry(cluster: SeveralNodes, load: Load) -> tuple[st
 def kill_and_check(cluster: SeveralNodes, load: Load, name: str, followers: set[str]) -> None:
     for database in load.written:
         assert not followers & {*followers_of(registry("lookup", database).members)}
-    assert not followers & {*followers_of(nodes.load_plan().members)}
+    assert not followers & {*followers_of(nodes.load_registry_plan().members)}
     cluster.lose(name)
     before = dict(load.written)
     until(lambda: all(load.written[one] > rows + 20 for one, rows in before.items() if "idle" not in one))
@@ -122,7 +126,7 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
         assert raylite.drain_node(node, timeout=120).done
         print(f"drained by the command in {time.monotonic() - began:.1f} s")
         assert actors_on(node) == []
-        (successor,) = background.run(gateways.all_names())
+        (successor,) = background.run(gateways.list_gateway_names())
         assert background.run(ray_calls.call(successor, "status")).state == "serving"
         background.run(gateways.stop(successor))
         status = cluster.command("status")

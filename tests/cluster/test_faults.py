@@ -15,7 +15,7 @@ from tests.cluster.writers import Writers, pid_of, send
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.status import FileCheck
+from raylite.policies.status import DatabaseFileCheck
 from raylite.router.execution.background import background
 
 KILLS = int(os.environ.get("RAYLITE_KILLS", "3"))
@@ -49,7 +49,7 @@ async def copies_agree(database: raylite.AsyncDatabase) -> None:
             actors = [one.actor for one in (await database.info()).actors]
             asked = [ray_calls.call(actor, "check", seconds=10) for actor in actors]
             found = await asyncio.gather(*asked, return_exceptions=True)
-            copies = [one for one in found if isinstance(one, FileCheck) and not one.problems]
+            copies = [one for one in found if isinstance(one, DatabaseFileCheck) and not one.problems]
             if len(copies) == 4 and len({(one.bookmark, one.digest) for one in copies}) == 1:
                 return
             await asyncio.sleep(0.2)

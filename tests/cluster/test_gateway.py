@@ -19,7 +19,7 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.actors.cluster.gateways import Listen, all_names
+from raylite.actors.cluster.gateways import Listen, list_gateway_names
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.tokens import Scope
 from raylite.router.execution.background import background
@@ -67,13 +67,13 @@ def free_port() -> int:
 
 
 def stop(port: int) -> None:
-    background.run(gateway.stop(port))
+    background.run(gateway.stop_gateways(port))
 
 
 @pytest.fixture(scope="module")
 def served(system: Path) -> Iterator[Served]:
     listen = Listen("127.0.0.1", free_port(), "weur")
-    url = background.run(gateway.serve(listen))[0]
+    url = background.run(gateway.ensure_gateways_running(listen))[0]
     _, token = background.run(tokens.create("gateway-tests", Scope.ADMIN))
     yield Served(listen, url, token)
     stop(listen.port)
@@ -169,7 +169,7 @@ def test_two_hundred_clients_at_once_lose_nothing(served: Served, database: rayl
 
 def test_a_gateway_that_is_killed_listens_again(served: Served, database: raylite.Database) -> None:
     async def case() -> None:
-        names = await all_names()
+        names = await list_gateway_names()
         assert len(names) == 1
         status = await ray_calls.call(names[0], "status")
         assert (status.state, status.region) == ("serving", "weur")
@@ -193,13 +193,13 @@ def test_a_gateway_that_ends_first_answers_what_it_has_begun(
     listen = msgspec.structs.replace(served.listen, port=free_port())
 
     async def case() -> None:
-        url = (await gateway.serve(listen))[0]
+        url = (await gateway.ensure_gateways_running(listen))[0]
         other = Served(listen, url, served.token)
         async with aiohttp.ClientSession() as client:
             assert (await other.query(client, database.name, "SELECT 1"))[0] == 200
             slow = asyncio.create_task(other.query(client, database.name, SLOW))
             await asyncio.sleep(0.1)
-            assert len(await gateway.stop(listen.port)) == 1
+            assert len(await gateway.stop_gateways(listen.port)) == 1
             assert slow.done(), "the gateway ended before it had answered"
             status, found, _ = slow.result()
             assert (status, found["results"]) == (200, [{"n": 3_000_000}])
@@ -212,13 +212,13 @@ def test_a_gateway_that_ends_first_answers_what_it_has_begun(
 def test_a_port_that_is_taken_is_refused_and_leaves_no_actor(served: Served) -> None:
     async def case(taken: int) -> None:
         with pytest.raises(NotAllowed, match="a second gateway with different settings"):
-            await gateway.serve(msgspec.structs.replace(served.listen, region="apac"))
-        assert await gateway.serve(served.listen) == [served.url]
+            await gateway.ensure_gateways_running(msgspec.structs.replace(served.listen, region="apac"))
+        assert await gateway.ensure_gateways_running(served.listen) == [served.url]
         with pytest.raises(Unreachable, match="cannot listen"):
-            await gateway.serve(msgspec.structs.replace(served.listen, port=taken))
+            await gateway.ensure_gateways_running(msgspec.structs.replace(served.listen, port=taken))
         with pytest.raises(NotAllowed, match="without tokens"):
-            await gateway.serve(Listen("0.0.0.0", taken, "", insecure=True))
-        assert len(await all_names()) == 1
+            await gateway.ensure_gateways_running(Listen("0.0.0.0", taken, "", insecure=True))
+        assert len(await list_gateway_names()) == 1
 
     with socket.create_server(("127.0.0.1", 0)) as other:
         background.run(case(other.getsockname()[1]), 120)
@@ -236,12 +236,12 @@ def test_tls_and_an_insecure_gateway_on_loopback(
     listen = Listen("127.0.0.1", free_port(), "", str(certificate), str(key), insecure=True)
 
     async def case() -> None:
-        url = (await gateway.serve(listen))[0]
+        url = (await gateway.ensure_gateways_running(listen))[0]
         assert url.startswith("https://")
         context = create_default_context(cafile=str(certificate))
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context)) as client:
             assert (await Served(listen, url, "").query(client, database.name, "SELECT 1"))[0] == 200
-        await gateway.stop(listen.port)
+        await gateway.stop_gateways(listen.port)
 
     background.run(case(), 120)
 
@@ -274,5 +274,5 @@ def test_it_is_started_and_ended_by_command(served: Served, system: Path, databa
 
     assert background.run(case()) == 200
     assert len(command(system, "serve", "--port", str(port), "--stop").ended) == 1
-    assert not [one for one in background.run(all_names()) if one.endswith(f":{port}")]
+    assert not [one for one in background.run(list_gateway_names()) if one.endswith(f":{port}")]
     background.run(tokens.revoke("by-command"))

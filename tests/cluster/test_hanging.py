@@ -72,7 +72,7 @@ def test_a_routing_actor_that_hangs_is_replaced_and_gets_the_table(database: ray
     async def case() -> None:
         async with asyncio.timeout(60):
             before = await ray_calls.call("routing", "published")
-            stopped = ray_actors.find("routing")
+            stopped = ray_actors.find_actor_handle("routing")
             pid = await ray_calls.call("routing", "pid")
             os.kill(pid, signal.SIGSTOP)
             try:
@@ -80,7 +80,7 @@ def test_a_routing_actor_that_hangs_is_replaced_and_gets_the_table(database: ray
                     await asyncio.sleep(0.2)
             finally:
                 wake(pid)
-            assert ray_actors.find("routing") != stopped
+            assert ray_actors.find_actor_handle("routing") != stopped
         again = await raylite.connect_async(database.name)
         assert await again.prepare("SELECT 1 AS one").first("one") == 1
 

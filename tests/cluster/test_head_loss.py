@@ -17,7 +17,7 @@ import pytest
 from tests.cluster.ray_processes import RayProcesses, until
 
 from raylite.policies import limits
-from raylite.policies.head import RECONNECT_VARIABLE
+from raylite.policies.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
 from raylite.router.cli.lifecycle.cluster import free_ports
 
 OUTAGE_SECONDS = float(os.environ.get("RAYLITE_TEST_OUTAGE", "180"))
@@ -123,7 +123,9 @@ class Scenario:
 
 @pytest.fixture
 def cluster(tmp_path):
-    with RayProcesses(tmp_path, **{RECONNECT_VARIABLE: str(limits.HEAD_RECONNECT_SECONDS)}) as made:
+    with RayProcesses(
+        tmp_path, **{GCS_RECONNECT_TIMEOUT_ENV_VAR: str(limits.HEAD_RECONNECT_SECONDS)}
+    ) as made:
         yield made
 
 

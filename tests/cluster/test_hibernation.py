@@ -12,7 +12,7 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.status import ActorStatus, Overview
+from raylite.policies.status import ActorStatus, SystemOverview
 from raylite.router.client import api
 from raylite.router.execution.background import background
 
@@ -29,8 +29,8 @@ def hibernating(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 async def asleep() -> bool:
     """Whether the one database is."""
-    overview: Overview = await ray_calls.call("registry", "overview", seconds=20)
-    return overview.asleep == 1
+    overview: SystemOverview = await ray_calls.call("registry", "overview", seconds=20)
+    return overview.hibernating_database_count == 1
 
 
 async def pids_of(actors: Sequence[str]) -> list[int]:

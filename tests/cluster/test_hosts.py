@@ -26,7 +26,7 @@ def test_hosted_databases_survive_their_host_and_move_to_dedicated_actors(system
         for number, database in enumerate(databases):
             database.prepare(f"CREATE TABLE t AS SELECT {number} AS n").run(timeout=90)
         first = databases[0]
-        assert ray_actors.find("primary:hosted-0") is None
+        assert ray_actors.find_actor_handle("primary:hosted-0") is None
         session = first.with_session()
         until(lambda: session.prepare("SELECT n FROM t").all().meta.served_by == "replica:hosted-0:enam")
 
@@ -37,7 +37,7 @@ def test_hosted_databases_survive_their_host_and_move_to_dedicated_actors(system
         first.set_placement("dedicated")
         until(lambda: not first.info().host)
         assert first.prepare("SELECT n FROM t").raw(timeout=90) == [[1]]
-        assert ray_actors.find("primary:hosted-0") is not None
+        assert ray_actors.find_actor_handle("primary:hosted-0") is not None
     finally:
         for database in databases:
             delete_database(database.name)

@@ -68,7 +68,7 @@ def test_event_streams_end_with_their_token_and_with_the_gateway(database):
 
     async def case():
         listen = Listen("127.0.0.1", free_port(), "weur")
-        base = f"{(await gateway.serve(listen))[0]}/client/v4/accounts/a/d1/database/{database.name}"
+        base = f"{(await gateway.ensure_gateways_running(listen))[0]}/client/v4/accounts/a/d1/database/{database.name}"
         headers = {}
         for name, scope in (("event-reader", Scope.READ), ("event-writer", Scope.WRITE)):
             _, token = await tokens.create(name, scope, database.name)
@@ -85,7 +85,7 @@ def test_event_streams_end_with_their_token_and_with_the_gateway(database):
             await tokens.revoke("event-reader")
             assert (await next_event(live))[1]["status"] == 403
             async with asyncio.timeout(limits.HTTP_SHUTDOWN_SECONDS - 5):
-                await gateway.stop(listen.port)
+                await gateway.stop_gateways(listen.port)
             assert (await next_event(feed))[1]["status"] == 503
             assert [await one.content.read() for one in (live, feed)] == [b"", b""]
         await tokens.revoke("event-writer")

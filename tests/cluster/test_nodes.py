@@ -16,7 +16,7 @@ from tests.cluster.writers import Writers
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.status import FileCheck, Overview
+from raylite.policies.status import DatabaseFileCheck, SystemOverview
 from raylite.router.execution.background import background
 
 REGIONS = ("enam", "weur", "apac")
@@ -32,16 +32,16 @@ async def until(condition: Callable[[], Awaitable[bool]], seconds: float) -> Non
 
 async def tolerates(losses: int) -> bool:
     try:
-        overview: Overview = await ray_calls.call("registry", "overview", seconds=20)
+        overview: SystemOverview = await ray_calls.call("registry", "overview", seconds=20)
     except raylite.Error:
         return False
-    return overview.tolerated_nodes == losses
+    return overview.tolerated_node_losses == losses
 
 
 async def copies_agree() -> bool:
     asked = [ray_calls.call(actor, "check", seconds=10) for actor in COPIES]
     found = await asyncio.gather(*asked, return_exceptions=True)
-    whole = [one for one in found if isinstance(one, FileCheck) and not one.problems]
+    whole = [one for one in found if isinstance(one, DatabaseFileCheck) and not one.problems]
     return len(whole) == len(COPIES) and len({(one.bookmark, one.digest) for one in whole}) == 1
 
 

@@ -9,7 +9,7 @@ from raylite.router.ray_data import fan_out
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")
 def test_query_over_several_databases_returns_one_typed_dataset(system, monkeypatch):
-    monkeypatch.setattr(fan_out, "TASK_DATABASES", 1)
+    monkeypatch.setattr(fan_out, "MIN_DATABASES_PER_TASK", 1)
     values = {"fan-a": None, "fan-b": 2, "fan-c": 2.5}
     for name, value in values.items():
         database = raylite.connect(name, create=True, placement="shared")

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.cluster.system import ClusterFile, read_cluster_file
-from raylite.router.cli.lifecycle.cluster import descendants, wait_for_exit
+from raylite.router.cli.lifecycle.cluster import descendant_pids, wait_for_exit
 
 ROWS = 40
 RECORDS = ("system.json", "registry.json", "followers.json", "cluster.json")
@@ -50,7 +50,7 @@ def cluster_of(directory: Path) -> ClusterFile:
 
 
 def family(directory: Path) -> list[int]:
-    return [one for pid in cluster_of(directory).pids for one in (pid, *descendants(pid))]
+    return [one for pid in cluster_of(directory).pids for one in (pid, *descendant_pids(pid))]
 
 
 def kill(pids: list[int]) -> None:
@@ -136,7 +136,7 @@ from raylite.router.cli.main import main
 def interrupted(*_):
     raise KeyboardInterrupt
 
-system._bootstrap_registry = interrupted
+system._bootstrap_registry_log = interrupted
 main()
 """
 
@@ -164,12 +164,12 @@ from raylite.actors.cluster import ray_node, system
 def interrupted(*_):
     raise KeyboardInterrupt
 
-with ray_node.listening_on(ray_node.LOOPBACK), ray_node.adjusted_commands():
+with ray_node.allow_node_ip(ray_node.LOOPBACK), ray_node.patch_ray_process_commands():
     ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
-found, system._bootstrap_registry = system._bootstrap_registry, interrupted
+found, system._bootstrap_registry_log = system._bootstrap_registry_log, interrupted
 with contextlib.suppress(KeyboardInterrupt):
     raylite.init(data_dir=f"{sys.argv[1]}/wrong")
-system._bootstrap_registry = found
+system._bootstrap_registry_log = found
 raylite.init(data_dir=f"{sys.argv[1]}/meant")
 print(raylite.connect("shop", create=True))
 raylite.shutdown()

@@ -25,7 +25,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.routes import RouteChanges
 from raylite.policies.routing import Candidate
-from raylite.policies.system import ROUTING
+from raylite.policies.system import ROUTING_ACTOR_NAME
 from raylite.router.client import api
 from raylite.router.client.admin import open_handle
 from raylite.router.client.runtime import Runtime
@@ -93,12 +93,12 @@ def test_a_drivers_own_routing_policy_reaches_routers(database: raylite.Database
 
     async def kept() -> bytes:
         """The policy in the table of the routing actor's next process."""
-        os.kill(await ray_calls.call(ROUTING, "pid"), signal.SIGKILL)
+        os.kill(await ray_calls.call(ROUTING_ACTOR_NAME, "pid"), signal.SIGKILL)
         async with asyncio.timeout(30):
             while True:
                 with contextlib.suppress(raylite.Error):
-                    changes: RouteChanges = await ray_calls.call(ROUTING, "watch")
-                    return changes.policy or b""
+                    changes: RouteChanges = await ray_calls.call(ROUTING_ACTOR_NAME, "watch")
+                    return changes.pickled_policy or b""
                 await asyncio.sleep(0.1)
 
     try:

@@ -14,7 +14,7 @@ TABLES = ("countries", "cities")
 
 
 def load(database: raylite.Database) -> None:
-    database.exec(f"DROP TABLE t; {dataset.SCHEMA}")
+    database.exec(f"DROP TABLE t; {dataset.DEMO_SCHEMA_SQL}")
     for sql, rows in ((dataset.INSERT_COUNTRY, dataset.countries()), (dataset.INSERT_CITY, dataset.cities())):
         insert = database.prepare(sql)
         database.batch([insert.bind(*row) for row in rows])

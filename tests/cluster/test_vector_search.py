@@ -40,7 +40,7 @@ def test_build_survives_its_primary_and_every_copy_searches(database, monkeypatc
         assert np.mean(hits) >= 9
 
     monkeypatch.setattr(
-        limits, "QUICK_READ_MS", 10.0
+        limits, "FAST_READ_THRESHOLD_MS", 10.0
     )  # the machine's speed must not decide where the search runs
     deadline = time.monotonic() + 60
     while (result := session.vector_search("docs", "e", stored[7], 1)).meta.total_attempts:

@@ -25,16 +25,16 @@ from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Corrupt, ForeignDirectory, Unreachable
 from raylite.policies.query import Answer, Query, Rows, StatementMeta, Value
 from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import Rebuilt
-from raylite.policies.system import RECORD_VERSION, SystemRecord
+from raylite.policies.rebuilt import RecoveryPoint
+from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
 
 _BODY = codec.ENVELOPE_HEADER_BYTES
-_START = origin(DATABASE)
+_START = initial_bookmark(DATABASE)
 _STORE = MemoryStore()
 (_CHUNK,) = write_snapshot(
     _STORE, ImagePages(SnapshotState(DATABASE, _START, 0, 1), b"page" * (PAGE_SIZE // 4)), None, new_run()
@@ -56,13 +56,13 @@ def _stored(name: str, data: bytes) -> MemoryStore:
 
 
 def _envelope(magic: bytes, body: bytes) -> bytes:
-    fixed = magic + bytes([codec.VERSION, 0, 0, 0]) + len(body).to_bytes(4, "big")
+    fixed = magic + bytes([codec.ENVELOPE_VERSION, 0, 0, 0]) + len(body).to_bytes(4, "big")
     return fixed + codec.checksum(fixed + body) + body
 
 
 def _segment(data: bytes) -> bytes:
     contents, chunks = decode_segment(data, "a segment")
-    return encode_segment(contents.database_id, contents.after, chunks).data
+    return encode_segment(contents.database_id, contents.after_position, chunks).data
 
 
 def _forged_segment(data: bytes) -> bytes:
@@ -78,24 +78,24 @@ def _contents(data: bytes) -> bytes:
 
 
 def _manifest(data: bytes) -> bytes:
-    name = FORKED.state.name
+    name = FORKED.snapshot_state.name
     return read_manifest(_stored(str(name), data), name).encode()
 
 
 def _marker(data: bytes) -> bytes:
-    marker.check(_stored(marker.NAME, data), "mine")
+    marker.check_store_owner(_stored(marker.FIRST_MARKER_NAME, data), "mine")
     return _claimed()
 
 
 def _claimed() -> bytes:
     store = MemoryStore()
-    marker.claim(store, marker.OwnerMarker("mine", "registry"))
-    return store.objects[marker.NAME][0]
+    marker.claim_store(store, marker.OwnerMarker("mine", "registry"))
+    return store.objects[marker.FIRST_MARKER_NAME][0]
 
 
 def _chunk(data: bytes) -> bytes:
     store = _stored(str(_CHUNK.name), data)
-    read_snapshot_chunk(store, msgspec.structs.replace(_CHUNK, size=len(data)))
+    read_snapshot_chunk(store, msgspec.structs.replace(_CHUNK, size_bytes=len(data)))
     return _STORE.objects[str(_CHUNK.name)][0]
 
 
@@ -113,8 +113,8 @@ def _segment_name(data: bytes) -> bytes:
 
 # Files of a data directory: JSON without a checksum, each replaced whole
 
-_REBUILT = Rebuilt(str(origin("registry")), 7, ((1, 1), (2, 5)), 65_538)
-_RECORD = SystemRecord(RECORD_VERSION, "system", "registry", "5" * 64, "before", _REBUILT)
+_REBUILT = RecoveryPoint(str(initial_bookmark("registry")), 7, ((1, 1), (2, 5)), 65_538)
+_RECORD = SystemRecord(SYSTEM_RECORD_VERSION, "system", "registry", "5" * 64, "before", _REBUILT)
 _HOME = tempfile.TemporaryDirectory(prefix="raylite-fuzz-")
 _PATH = Path(_HOME.name)
 _FILES = {
@@ -132,9 +132,9 @@ def _holding(name: str, data: bytes) -> bytes:
         (_PATH / one).write_bytes(data if one == name else sound)
     found = DataDirectory(_PATH).read_contents()
     encoded = {
-        "system.json": found.record,
-        "registry.json": found.members,
-        "followers.json": {"next": found.next_follower},
+        "system.json": found.system_record,
+        "registry.json": found.first_registry_members,
+        "followers.json": {"next": found.next_follower_number},
         "followers/3/owner": {"follower": "follower:3", "system_id": found.journals[0].system_id},
     }
     return msgspec.json.encode(encoded[name])
@@ -158,7 +158,7 @@ def _members_of(data: bytes) -> bytes:
 
 def _rebuilt_of(data: bytes) -> bytes:
     """Up to where it was rebuilt, in a row of the catalogue."""
-    return msgspec.json.encode(_catalogued(None, data.decode(errors="replace")).rebuilt)
+    return msgspec.json.encode(_catalogued(None, data.decode(errors="replace")).last_recovery)
 
 
 def _catalogued(members: bytes | None, rebuilt: str | None) -> DatabaseEntry:
@@ -170,7 +170,7 @@ def _catalogued(members: bytes | None, rebuilt: str | None) -> DatabaseEntry:
         meta = StatementMeta(0.0, 0, 0, False, 0, None, None)
         return Answer([Rows(("",) * len(row), [row], meta)], "", "", "", True, False)
 
-    return asyncio.run(Catalogue("registry", ask).get("shop"))
+    return asyncio.run(Catalogue("registry", ask).get_by_name("shop"))
 
 
 def _file(name: str) -> Decoder:
@@ -209,7 +209,7 @@ DECODERS = (
         forge=_forged_chunk,
     ),
     Decoder("the name of a segment", (str(_SEGMENT.name).encode(),), _segment_name),
-    Decoder("the name of a snapshot", (str(FORKED.state.name).encode(),), _snapshot_name),
+    Decoder("the name of a snapshot", (str(FORKED.snapshot_state.name).encode(),), _snapshot_name),
     *map(_file, _FILES),
     Decoder(
         "the file cluster.json",

@@ -19,17 +19,17 @@ from raylite.actors.core.chunk import (
     encode,
     encode_members,
 )
-from raylite.actors.core.chunk import describe as described
-from raylite.actors.core.idempotency import IdempotencyKeys, encode_outcomes
+from raylite.actors.core.chunk import parse_chunk_metadata as described
+from raylite.actors.core.idempotency import IdempotencyKeys, encode_keyed_outcomes
 from raylite.actors.core.log_effects import (
-    StoreBase,
-    StoreBootstrap,
     StoreChunk,
-    StoreCommitted,
-    StoreDiscarded,
-    StoreDropped,
-    StorePromise,
-    StoreTruncate,
+    StoreCommitPosition,
+    StoreDatabaseDeleted,
+    StoreInitialMembers,
+    StoreLogBase,
+    StoreLogDiscarded,
+    StoreLogTruncation,
+    StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower import records
@@ -39,23 +39,33 @@ from raylite.actors.follower.checkpoint import encode as encode_checkpoint
 from raylite.actors.follower.ownership import OWNER_FILE
 from raylite.actors.follower.segment import BLOCK_BYTES, SegmentHeader, decode_header, encode_header
 from raylite.actors.replica.wal_index import IndexHeader
-from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.directory import DatabaseFileRecord as CopyRecord
-from raylite.actors.storage.directory import decode_keys_file, encode_keys_file
+from raylite.actors.sqlite.execution import ExecutionResult
+from raylite.actors.storage.directory import DatabaseFileMetadata as CopyRecord
+from raylite.actors.storage.directory import decode_idempotency_keys_file, encode_idempotency_keys_file
 from raylite.actors.storage.wal_format import WalHeader
 from raylite.actors.storage.wal_format import checksum as wal_checksum
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ForeignDirectory, StatementError
-from raylite.policies.query import KEY_BYTES, Rows, StatementMeta
+from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Rows, StatementMeta
 from raylite.policies.quorum import Member, Members
 
 DATABASE = "d0c"
 SALT = b"saltsalt"
 MEMBERS = Members((Member("follower:0", "i0"), Member("follower:1", "i1")), (Member("follower:2", "i2"),))
-START = origin(DATABASE)
+START = initial_bookmark(DATABASE)
 WRITE = encode(
-    ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 5, 16, 3, encode_outcomes([b"k" * KEY_BYTES + b"note"])),
+    ChunkHeader(
+        EntryKind.WRITE,
+        True,
+        1,
+        1,
+        0,
+        5,
+        16,
+        3,
+        encode_keyed_outcomes([b"k" * IDEMPOTENCY_KEY_BYTES + b"note"]),
+    ),
     ChunkPages([1, 3], [b"a" * 16, b"b" * 16]),
 )
 EMPTY = encode(ChunkHeader(EntryKind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
@@ -65,10 +75,12 @@ CHANGED = encode(
 PLACE = described(START, WRITE).position
 LATER = Bookmark(2, 9, PLACE.history, PLACE.digest)
 ROWS = Rows(("a", "b"), [(1, "x"), (None, b"y")], StatementMeta(0.5, 1, 7, True, 8192, None, 2))
-CHANGES: tuple[records.Change, ...] = (
-    StoreChunk(described(START, WRITE), WRITE), StoreCommitted(PLACE), StorePromise(7), StoreTruncate(START),
-    StoreBootstrap(MEMBERS), StoreBase(LogBase(PLACE, MEMBERS, ((1, 1),), 5)), records.StoreJoined("i0"),
-    StoreDiscarded(), StoreDropped(),
+CHANGES: tuple[records.JournalChange, ...] = (
+    StoreChunk(described(START, WRITE), WRITE), StoreCommitPosition(PLACE), StorePromisedEpoch(7),
+    StoreLogTruncation(START),
+    StoreInitialMembers(MEMBERS), StoreLogBase(LogBase(PLACE, MEMBERS, ((1, 1),), 5)),
+    records.StoreFollowerJoined("i0"),
+    StoreLogDiscarded(), StoreDatabaseDeleted(),
 )  # fmt: skip
 
 
@@ -78,7 +90,7 @@ def _chunk(data: bytes) -> bytes:
     return data
 
 
-def _record(change: records.Change) -> bytes:
+def _record(change: records.JournalChange) -> bytes:
     encoder = records.RecordEncoder(1, SALT, 0, 0, set())
     encoder.add(records.encode_record_fields(records.JournalRecord(DATABASE, change)))
     return encoder.to_bytes()
@@ -87,10 +99,10 @@ def _record(change: records.Change) -> bytes:
 def _record_again(data: bytes) -> bytes | None:
     """One record as a scan of a segment reads it: its head, then its payload, then what that says."""
     head = records.decode_record_header(memoryview(data), 0, 0, SALT)
-    if head is None or head.end != len(data):
+    if head is None or head.end_offset != len(data):
         return None
-    payload = memoryview(data)[head.payload : head.end]
-    if zlib.crc32(payload) != head.checksum:
+    payload = memoryview(data)[head.payload_offset : head.end_offset]
+    if zlib.crc32(payload) != head.payload_checksum:
         return None
     if head.kind == records.RecordKind.CHUNK:
         position, chunk = (
@@ -102,10 +114,10 @@ def _record_again(data: bytes) -> bytes | None:
         parts = records.encode_record_fields(
             records.JournalRecord(head.database, records.decode_change(head.kind, payload))
         )
-    others = head.databases - bool(head.database)
+    others = head.segment_database_count - bool(head.database)
     if not 0 <= others < 8:
         return None
-    encoder = records.RecordEncoder(1, SALT, 0, head.synced, {b"\xff%d" % n for n in range(others)})
+    encoder = records.RecordEncoder(1, SALT, 0, head.synced_offset, {b"\xff%d" % n for n in range(others)})
     encoder.add(parts)
     return encoder.to_bytes()
 
@@ -147,20 +159,22 @@ def _forged_index_header(data: bytes) -> bytes:
 
 def _keys() -> IdempotencyKeys:
     keys = IdempotencyKeys(2)
-    keys.add(3, encode_outcomes([b"k" * KEY_BYTES + b"one", b"m" * KEY_BYTES]))
-    keys.add(5, encode_outcomes([b"l" * KEY_BYTES]))
+    keys.add_encoded_outcomes(
+        3, encode_keyed_outcomes([b"k" * IDEMPOTENCY_KEY_BYTES + b"one", b"m" * IDEMPOTENCY_KEY_BYTES])
+    )
+    keys.add_encoded_outcomes(5, encode_keyed_outcomes([b"l" * IDEMPOTENCY_KEY_BYTES]))
     return keys
 
 
 def _outcome(error: StatementError | None) -> bytes:
-    return encode_outcome(Execution([] if error else [ROWS], True, error))
+    return encode_outcome(ExecutionResult([] if error else [ROWS], True, error))
 
 
 def _kept(awaited: ReplayStartRecord, members: Members | None) -> CheckpointEntry:
     return CheckpointEntry(DATABASE, "i0", 7, PLACE, members, ((1, 1),), 5, awaited, False, False)
 
 
-_KEPT = (_kept(ReplayStartRecord.BASE, MEMBERS), _kept(ReplayStartRecord.JOINED, None))
+_KEPT = (_kept(ReplayStartRecord.BASE_RECORD, MEMBERS), _kept(ReplayStartRecord.JOIN_RECORD, None))
 
 
 def _owner(data: bytes) -> bytes:
@@ -216,8 +230,11 @@ DECODERS = (
     ),
     Decoder(
         "a copy's keys",
-        (encode_keys_file(LATER, _keys()), encode_keys_file(LATER, IdempotencyKeys(1))),
-        lambda data: encode_keys_file(LATER, decode_keys_file(LATER, data)),
+        (
+            encode_idempotency_keys_file(LATER, _keys()),
+            encode_idempotency_keys_file(LATER, IdempotencyKeys(1)),
+        ),
+        lambda data: encode_idempotency_keys_file(LATER, decode_idempotency_keys_file(LATER, data)),
         covered=True,
     ),
     Decoder("the keys of writes", (_keys().encode(),), lambda data: IdempotencyKeys.decode(data, 9).encode()),
@@ -238,9 +255,9 @@ DECODERS = (
         lambda data: (
             records.encode_record_fields(
                 records.JournalRecord(
-                    DATABASE, records.decode_change(records.RecordKind.REBASED, memoryview(data))
+                    DATABASE, records.decode_change(records.RecordKind.LOG_BASE_SET, memoryview(data))
                 )
-            ).head
+            ).payload_prefix
         ),
         (Corrupt,),
     ),

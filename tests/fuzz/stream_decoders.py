@@ -1,4 +1,4 @@
-"""Decoders of what a connection brings: frames, payloads of every kind, the hello, and a trunk's payloads."""
+"""Decoders of what a connection brings: frames, payloads of every kind, the hello, and channel frames."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.fuzz.storage_decoders import MEMBERS, PLACE, ROWS, WRITE
 
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.core.messages import ReplicationMessage
-from raylite.actors.stream import trunk_codec
+from raylite.actors.stream import channel_codec
 from raylite.actors.stream.codec import (
     REQUEST,
     Frame,
@@ -21,16 +21,16 @@ from raylite.actors.stream.codec import (
     encode_payload,
 )
 from raylite.actors.stream.handshake import (
-    DiallerHandshake,
+    ClientHandshake,
     Endpoint,
     HandshakeRefused,
     Identity,
-    ListenerHandshake,
+    ServerHandshake,
 )
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Unauthorized, Unreachable
 from raylite.policies.features.transfer import TransferFormat, TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement, from_failure
+from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement, error_from_failure
 from raylite.policies.quorum import Members
 
 FRAME_LIMIT = 4096
@@ -66,7 +66,7 @@ def _payloads() -> tuple[bytes, ...]:
 def _payload(data: bytes) -> bytes:
     found = decode_payload(data)
     if isinstance(found, Failure):
-        assert isinstance(str(from_failure(found)), str)
+        assert isinstance(str(error_from_failure(found)), str)
     if isinstance(found, Query):
         assert found.seconds == found.seconds, "no deadline comes of what is no number"
     return encode_payload(found)
@@ -84,8 +84,8 @@ def _frames(data: bytes) -> bytes:
     frames, found = FrameParser(FRAME_LIMIT), bytearray()
     for first in range(0, len(data), 700):
         frames.feed(data[first : first + 700])
-        while (frame := frames.next()) is not None:
-            append_frame(found, frame.kind, frame.number, bytes(frame.payload))
+        while (frame := frames.next_frame()) is not None:
+            append_frame(found, frame.kind, frame.request_number, bytes(frame.payload))
     assert data.startswith(found)
     return bytes(found)
 
@@ -93,7 +93,7 @@ def _frames(data: bytes) -> bytes:
 def _taken(data: bytes) -> Frame:
     frames = FrameParser(FRAME_LIMIT)
     frames.feed(data)
-    frame = frames.next()
+    frame = frames.next_frame()
     if frame is None:
         raise ProtocolViolation("no whole frame")
     return frame
@@ -103,17 +103,17 @@ _DIALLER = Identity("replica:1", "weur", KEY)
 _LISTENER = Identity("follower:1", "enam", KEY)
 _STRANGER = Identity("follower:1", "enam", b"other key")
 _ENDPOINT = Endpoint("127.0.0.1", 1, "follower:1", "enam")
-_DIALLING = DiallerHandshake(_DIALLER, _ENDPOINT)
-_LISTENING = ListenerHandshake(_LISTENER)
-_WELCOME = _LISTENING.receive(_taken(_DIALLING.hello()))
-_REFUSED = ListenerHandshake(_STRANGER).receive(_taken(_DIALLING.hello()))
+_DIALLING = ClientHandshake(_DIALLER, _ENDPOINT)
+_LISTENING = ServerHandshake(_LISTENER)
+_WELCOME = _LISTENING.receive(_taken(_DIALLING.encode_hello()))
+_REFUSED = ServerHandshake(_STRANGER).receive(_taken(_DIALLING.encode_hello()))
 assert isinstance(_WELCOME, bytes)
 assert isinstance(_REFUSED, bytes)
 _PEER, _PROOF = _DIALLING.receive(_taken(_WELCOME))
 
 
 def _hello(data: bytes) -> None:
-    assert isinstance(ListenerHandshake(_LISTENER).receive(_taken(data)), bytes), "nobody is believed at once"
+    assert isinstance(ServerHandshake(_LISTENER).receive(_taken(data)), bytes), "nobody is believed at once"
 
 
 def _welcome(data: bytes) -> bytes:
@@ -128,25 +128,36 @@ def _proof(data: bytes) -> bytes:
 
 
 def _open(data: bytes) -> bytes:
-    return trunk_codec.encode_open(trunk_codec.decode_open(data))
+    return channel_codec.encode_open_request(channel_codec.decode_open_request(data))
 
 
 def _credit(data: bytes) -> bytes:
-    return trunk_codec.encode_credit(trunk_codec.decode_credit(data))
+    return channel_codec.encode_credit(channel_codec.decode_credit(data))
 
 
 def _reason(data: bytes) -> None:
-    assert len(trunk_codec.encode_reason(trunk_codec.decode_reason(data))) < trunk_codec.MAX_DATA_BYTES
+    assert (
+        len(channel_codec.encode_close_reason(channel_codec.decode_close_reason(data)))
+        < channel_codec.MAX_DATA_BYTES
+    )
 
 
-_OPENS = (trunk_codec.OpenChannel("follower:1", "primary:shop", "weur"), trunk_codec.OpenChannel("", "", ""))
-_TRUNK_HELLO = DiallerHandshake(_DIALLER, _ENDPOINT, is_trunk=True).hello()
+_OPENS = (
+    channel_codec.OpenChannelRequest("follower:1", "primary:shop", "weur"),
+    channel_codec.OpenChannelRequest("", "", ""),
+)
+_MULTIPLEXED_HELLO = ClientHandshake(_DIALLER, _ENDPOINT, is_multiplexed=True).encode_hello()
 
 DECODERS = (
-    Decoder("a channel's opening", tuple(map(trunk_codec.encode_open, _OPENS)), _open, (ProtocolViolation,)),
+    Decoder(
+        "a channel's opening",
+        tuple(map(channel_codec.encode_open_request, _OPENS)),
+        _open,
+        (ProtocolViolation,),
+    ),
     Decoder(
         "a channel's credit",
-        tuple(map(trunk_codec.encode_credit, (0, 1 << 20))),
+        tuple(map(channel_codec.encode_credit, (0, 1 << 20))),
         _credit,
         (ProtocolViolation,),
     ),
@@ -157,7 +168,7 @@ DECODERS = (
     ),
     Decoder(
         "a hello",
-        (_DIALLING.hello(), _TRUNK_HELLO, _framed(b"x")),
+        (_DIALLING.encode_hello(), _MULTIPLEXED_HELLO, _framed(b"x")),
         _hello,
         (ProtocolViolation, HandshakeRefused),
     ),

@@ -150,7 +150,7 @@ async def http_application():
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.object(module, "Runtime", return_value=Mock(close=AsyncMock())),
-        patch.object(module, "Gate", lambda application, *_, **__: application),
+        patch.object(module, "AdmissionMiddleware", lambda application, *_, **__: application),
     ):
         async with module.hosted(Mock(), "weur", Path(folder, "spool"), authorizer=Mock()) as application:
             return application

@@ -19,7 +19,7 @@ from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.errors import NotAllowed
 from raylite.policies.quorum import Members
 from raylite.policies.tokens import parse_token
-from raylite.policies.versions import DATA_FORMAT
+from raylite.policies.versions import DATA_FORMAT_VERSION
 from raylite.router.client.admin import open_handle
 
 NEW_ROW = "INSERT INTO t (label) VALUES ('after the upgrade');"
@@ -51,7 +51,8 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
         tokens = {one.scope.value: one for one in await world.ask("tokens")}
         assert tokens.keys() == expected["tokens"].keys()
         assert all(
-            tokens[scope].accepts(parse_token(text)[1], 0) for scope, text in expected["tokens"].items()
+            tokens[scope].accepts_secret(parse_token(text)[1], 0)
+            for scope, text in expected["tokens"].items()
         )
         for database in found.values():
             await database.prepare(NEW_ROW).run()
@@ -67,9 +68,9 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
         run(tmp_path, restarted)
     assert not [*tmp_path.glob("followers/*/quarantine")]
     # Earlier releases check these two versions, and refuse the upgraded data.
-    assert json.loads((tmp_path / "system.json").read_text())["version"] == DATA_FORMAT
+    assert json.loads((tmp_path / "system.json").read_text())["version"] == DATA_FORMAT_VERSION
     newest_marker = max(tmp_path.glob("cold/successors/*"), default=tmp_path / "cold/system")
-    assert codec.envelope_version(newest_marker.read_bytes()) == DATA_FORMAT
+    assert codec.envelope_version(newest_marker.read_bytes()) == DATA_FORMAT_VERSION
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -80,11 +81,12 @@ def test_backup_restores_every_database(release, tmp_path):
 
     def restored(database_id):
         archive, path = Archive(store, database_id), tmp_path / database_id
-        restore(archive, archive.inspect().newest.bookmark, RealFileSystem(), path)
+        restore(archive, archive.inspect().newest_restore_point.bookmark, RealFileSystem(), path)
         return path
 
     catalogue = rows_of(
-        "CREATE TEMP VIEW t AS SELECT id, name FROM databases", restored(marker.read(store).registry_id)
+        "CREATE TEMP VIEW t AS SELECT id, name FROM databases",
+        restored(marker.read_store_owner(store).registry_id),
     )
     found = {name: rows_of(path=restored(database_id)) for database_id, name in catalogue}
     assert found == {name: rows_of(sql) for name, sql in expected["sql"].items()}
@@ -101,7 +103,7 @@ def test_first_entry_after_a_recovery_is_recomputed_as_its_release_wrote_it(rele
             one for one in recovered if one.name in ("_registry", "shop")
         ]  # those that it has opened
         assert len(recovered) == 2
-        assert recovered[0].rebuilt == DataDirectory(tmp_path).read_contents().record.rebuilt
+        assert recovered[0].rebuilt == DataDirectory(tmp_path).read_contents().system_record.rebuilt
         for one in recovered:
             place = recovered_log_base(one.rebuilt, Members(())).position
             assert [*tmp_path.glob(f"cold/databases/{one.database_id}/log/{place}.*")], one.name

@@ -15,11 +15,11 @@ from raylite.actors.follower import records
 from raylite.actors.registry.catalogue import schema
 from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
-from raylite.policies.versions import DATA_FORMAT
+from raylite.policies.versions import DATA_FORMAT_VERSION
 from raylite.router.cli.main import main
 
-LATER = DATA_FORMAT + 1
-BOTH_VERSIONS = f"version {LATER}, but raylite .* can only read versions 1 to {DATA_FORMAT}"
+LATER = DATA_FORMAT_VERSION + 1
+BOTH_VERSIONS = f"version {LATER}, but raylite .* can only read versions 1 to {DATA_FORMAT_VERSION}"
 
 
 @pytest.fixture(autouse=True)
@@ -41,7 +41,8 @@ def later_directory(directory):
 def later_store(directory):
     store = open_store(str(directory / "cold"))
     store.put(
-        f"{marker.SUCCESSORS_FOLDER}/00000001", codec.encode_envelope(b"RLCY", marker.read(store), LATER)
+        f"{marker.LATER_MARKERS_FOLDER}/00000001",
+        codec.encode_envelope(b"RLCY", marker.read_store_owner(store), LATER),
     )
 
 
@@ -73,12 +74,12 @@ def test_commands_are_refused_before_ray_starts(later, monkeypatch):
 def test_later_store_is_neither_opened_nor_claimed_nor_backed_up(tmp_path):
     stores = current, later = [open_store(str(tmp_path / name)) for name in ("current", "cold")]
     for store in stores:
-        marker.claim(store, marker.OwnerMarker("system"))
+        marker.claim_store(store, marker.OwnerMarker("system"))
     later_store(tmp_path)
     before = fingerprint(tmp_path)
     for attempt in (
         lambda: open_archive(later.address, "system", "database"),
-        lambda: marker.claim(later, marker.OwnerMarker("system")),
+        lambda: marker.claim_store(later, marker.OwnerMarker("system")),
         lambda: backup.copy_store(later, current, print),
         lambda: backup.copy_store(current, later, print),
     ):

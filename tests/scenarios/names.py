@@ -19,12 +19,12 @@ from raylite.actors.core.chunk import (
     ChunkHeader,
     ChunkPages,
     EntryKind,
-    describe,
     encode,
     encode_members,
+    parse_chunk_metadata,
 )
 from raylite.actors.core.log_index import LogBase
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.quorum import Member, Members
 
 DATABASE = "db"
@@ -46,10 +46,13 @@ class NewChunk(msgspec.Struct, frozen=True):
 
 
 class Entries:
-    """All entries that a scenario has created, by name. Every chunk has `CHUNK_BYTES`, except in a MEMBERS entry."""
+    """All entries that a scenario has created, by name.
+
+    Every chunk has `MAX_LOG_CHUNK_BYTES`, except in a MEMBERS entry.
+    """
 
     def __init__(self) -> None:
-        start = origin(DATABASE)
+        start = initial_bookmark(DATABASE)
         self.positions: dict[str, Bookmark] = {"0/0": start}
         self.made: dict[str, NewChunk] = {}
         self._names: dict[object, str] = {start: "0/0"}
@@ -60,7 +63,7 @@ class Entries:
         for text in texts:
             for name, encoded in _encoded(text):
                 before = chunks[-1].position if chunks else after
-                chunk = describe(before, encoded)
+                chunk = parse_chunk_metadata(before, encoded)
                 if name in self.made:
                     raise ValueError(f"{name} is made already")
                 self.made[name] = NewChunk(chunk, encoded, before)

@@ -13,10 +13,10 @@ from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import FlowLimits
 from raylite.actors.core.takeover import AdoptedLog
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import NotPrimary
 
-Core = follower.FollowerLog | replica.ReplicaLog | primary.PrimaryCore
+Core = follower.FollowerLog | replica.ReplicaLog | primary.PrimaryStateMachine
 Effect = follower.Effect | replica.Effect | primary.Effect
 GIVEN = {
     "at": "0/0", "committed": "0/0", "members": "a,b,c", "epoch": "0", "promised": "0", "directory": "",
@@ -37,7 +37,9 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
     match kind:
         case "follower":
             initial = None if given["members"] == "none" else members
-            held = StoredLog(LogIndex(origin(DATABASE), initial, entries.path(given["at"])), committed)
+            held = StoredLog(
+                LogIndex(initial_bookmark(DATABASE), initial, entries.path(given["at"])), committed
+            )
             incarnation, promised = member_of(name).incarnation, int(given["promised"])
             recovered = given["recovered"] == "yes"
             return follower.FollowerLog(
@@ -48,7 +50,7 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
         case _:
             bounds = FlowLimits(*(int(given[one]) for one in ("window", "append", "inflight", "ahead")))
             jitter = float(given["jitter"])
-            core = primary.PrimaryCore(
+            core = primary.PrimaryStateMachine(
                 DATABASE,
                 name,
                 members,
@@ -59,8 +61,8 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
             )
             if kind == "leader":
                 adopted = AdoptedLog(epoch, at, committed, members.current[0], members, (), 0)
-                core.takeover.epoch, core.takeover.adopted = epoch, adopted
-                core.begin(adopted, now)
+                core.takeover.epoch, core.takeover.adopted_log = epoch, adopted
+                core.become_leader(adopted, now)
             return core
 
 
@@ -70,40 +72,40 @@ def event(
     """Deliver an event that is not a message, and return its effects."""
     match core, verb, words:
         case follower.FollowerLog(), "space", [answer]:
-            core.has_space = answer == "yes"
+            core.has_disk_space = answer == "yes"
             return []
-        case follower.FollowerLog() | primary.PrimaryCore(), "tick", []:
+        case follower.FollowerLog() | primary.PrimaryStateMachine(), "tick", []:
             return core.tick(now)
-        case primary.PrimaryCore(), "connected" | "lost" | "missing" | "change" | "propose", [*_]:
+        case primary.PrimaryStateMachine(), "connected" | "lost" | "missing" | "change" | "propose", [*_]:
             return _of_replication(core, verb, words, entries, now)
-        case primary.PrimaryCore(), _, _:
+        case primary.PrimaryStateMachine(), _, _:
             return _of_queries(core, verb, words, {**GIVEN, **options}, entries, now)
         case _:
             raise ValueError(f"{type(core).__name__} knows no {verb}")
 
 
 def _of_replication(
-    core: primary.PrimaryCore, verb: str, words: Sequence[str], entries: Entries, now: float
+    core: primary.PrimaryStateMachine, verb: str, words: Sequence[str], entries: Entries, now: float
 ) -> Sequence[Effect]:
     match verb, words:
         case "connected", [peer]:
-            return core.connected(peer_id(core, peer), now)
+            return core.on_follower_connected(peer_id(core, peer), now)
         case "lost", [peer]:
-            core.lost(peer_id(core, peer))
+            core.on_peer_disconnected(peer_id(core, peer))
             return []
         case "missing", [peer, first]:
             return core.on_chunks_unavailable(peer_id(core, peer), int(first), now)
         case "change", [members]:
             return core.change_members(members_of(members).current, now)
         case _ if core.leader is not None:
-            window = core.leader.window
-            return core.replicate(entries.make(window.position(window.end), words), now)
+            window = core.leader.chunk_window
+            return core.replicate(entries.make(window.position_before(window.end_ordinal), words), now)
         case _:
             raise ValueError(f"no leader to {verb}")
 
 
 def _of_queries(
-    core: primary.PrimaryCore,
+    core: primary.PrimaryStateMachine,
     verb: str,
     words: Sequence[str],
     given: Mapping[str, str],
@@ -112,11 +114,11 @@ def _of_queries(
 ) -> Sequence[Effect]:
     match verb, words:
         case "replayed", []:
-            return core.replayed()
+            return core.on_replay_finished()
         case "admit", positions:
             queries_of(core).admit(entries.positions[positions[0]] if positions else None, now)
         case "dismissed", []:
-            queries_of(core).release_slot()
+            queries_of(core).release_query_slot()
         case "begin_write", []:
             refusal = queries_of(core).write_rejection_error(now)
             if refusal:
@@ -125,7 +127,9 @@ def _of_queries(
             seen, deadline = entries.positions[given["seen"]], now + float(given["until"])
             since = now if given["since"] == "yes" else None
             queries_of(core)
-            return core.finished(HeldResponse(token, seen, given["wrote"] == "yes", deadline, since), now)
+            return core.on_query_finished(
+                HeldResponse(token, seen, given["wrote"] == "yes", deadline, since), now
+            )
         case "stop", []:
             return core.stop()
         case _:
@@ -133,23 +137,23 @@ def _of_queries(
     return []
 
 
-def queries_of(core: primary.PrimaryCore) -> QueryGate:
+def queries_of(core: primary.PrimaryStateMachine) -> QueryGate:
     """Its queries, which it has once it is open; raises `NotPrimary` before that."""
-    if core.queries is None or core.phase in (
+    if core.query_gate is None or core.phase in (
         primary.PrimaryPhase.COMMITTING,
         primary.PrimaryPhase.REPLAYING,
     ):
         raise NotPrimary(core.name, core.epoch)
-    return core.queries
+    return core.query_gate
 
 
-def peer_id(core: primary.PrimaryCore, name: str) -> str:
+def peer_id(core: primary.PrimaryStateMachine, name: str) -> str:
     """A leader's name for a peer."""
     is_replica = core.leader is not None and name in core.leader.peers
     return name if is_replica else follower_peer_id(member_of(name))
 
 
-def peer_name(core: primary.PrimaryCore, peer: str) -> str:
+def peer_name(core: primary.PrimaryStateMachine, peer: str) -> str:
     """A scenario's name for a leader's peer."""
     found = [name_of(member) for member in core.followers_to_connect if follower_peer_id(member) == peer]
     return found[0] if found else peer
@@ -160,20 +164,27 @@ def state(core: Core, entries: Entries, now: float) -> str:
     show = entries.show
     match core:
         case follower.FollowerLog():
-            begins = f"{show(core.index.base)}.." if core.index.base.sequence else ""
-            log = f"log {begins}{show(core.index.chunks) or ('' if begins else '0/0')} committed {show(core.committed)}"
-            lease = f"lease {core.lease_seconds(now):g}{', gave up' if core.discarded else ''}"
-            return f"{log} promised {core.promised} {lease}"
-        case replica.ReplicaLog():
-            epochs = f"epoch {core.epoch} epochs {show(core.history.epochs) or 'unknown'}"
-            return (
-                f"published {show(core.published)} held {show(core.unpublished_chunks) or 'nothing'} {epochs}"
+            begins = (
+                f"{show(core.log_index.base_position)}.." if core.log_index.base_position.sequence else ""
             )
-        case primary.PrimaryCore(leader=None):
+            log = (
+                f"log {begins}{show(core.log_index.chunks) or ('' if begins else '0/0')} "
+                f"committed {show(core.commit_position)}"
+            )
+            lease = (
+                f"lease {core.lease_seconds_left(now):g}{', gave up' if core.is_discarded_as_corrupt else ''}"
+            )
+            return f"{log} promised {core.promised_epoch} {lease}"
+        case replica.ReplicaLog():
+            epochs = f"epoch {core.epoch} epochs {show(core.log_history.epoch_table) or 'unknown'}"
+            held = show(core.unpublished_chunks) or "nothing"
+            return f"published {show(core.published_position)} held {held} {epochs}"
+        case primary.PrimaryStateMachine(leader=None):
             return f"{core.phase.name} epoch {core.epoch} members {show(core.members)}"
-        case primary.PrimaryCore(leader=lead):
+        case primary.PrimaryStateMachine(leader=lead):
             assert lead is not None
-            window = f"{show(lead.window.start)}..{show(lead.window.position(lead.window.end))}"
+            kept = lead.chunk_window
+            window = f"{show(kept.start_position)}..{show(kept.position_before(kept.end_ordinal))}"
             peers = [
                 f"{peer_name(core, one.id)} {one.state.name} {one.acked_ordinal}"
                 for one in lead.peers.values()
@@ -181,6 +192,6 @@ def state(core: Core, entries: Entries, now: float) -> str:
             answers = "may answer" if lead.holds_lease(now) else "may not answer"
             quorum = "a quorum" if lead.voters.has_responsive_quorum(now) else "no quorum"
             return (
-                f"{core.phase.name} committed {show(lead.committed)} window {window}, "
+                f"{core.phase.name} committed {show(lead.commit_position)} window {window}, "
                 f"{', '.join(peers)}, {answers}, {quorum}"
             )

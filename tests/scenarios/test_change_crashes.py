@@ -18,10 +18,10 @@ from tests.unit.log_model import opened
 
 from raylite.actors.core import follower
 from raylite.actors.core.leader import Committed
-from raylite.actors.core.log_effects import Store, StoreBootstrap
-from raylite.actors.core.primary import PrimaryCore
+from raylite.actors.core.log_effects import StoreEffect, StoreInitialMembers
+from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.records import JournalRecord, StoreJoined
+from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined
 from raylite.policies.bookmark import Bookmark
 
 OLD, NEW = "a,b,c", "b,c,d"
@@ -70,14 +70,14 @@ class Stored(World):
         self.committed += [one.position for one in effects if isinstance(one, Committed)]
         if name in self.journals:
             changes = [
-                one for one in effects if not isinstance(one, follower.SendReply | follower.ReadIndexed)
+                one for one in effects if not isinstance(one, follower.SendReply | follower.ReadIndexedChunks)
             ]
             store(self.journals[name], changes)
         super()._carry_out(name, effects, asker)
 
 
 def store(journal: Journal, changes: Sequence[object]) -> None:
-    records = [JournalRecord(DATABASE, change) for change in changes if isinstance(change, Store)]
+    records = [JournalRecord(DATABASE, change) for change in changes if isinstance(change, StoreEffect)]
     assert len(records) == len(changes)
     if records:
         journal.write(records)
@@ -86,10 +86,10 @@ def store(journal: Journal, changes: Sequence[object]) -> None:
 
 def started(journal: Journal) -> follower.FollowerLog:
     """A follower's core as it starts with what its journal has."""
-    found = journal.recovered[DATABASE]
-    assert not found.discarded, "a power loss is not corruption"
+    found = journal.recovered_logs[DATABASE]
+    assert not found.is_discarded_as_corrupt, "a power loss is not corruption"
     return follower.FollowerLog(
-        DATABASE, found.incarnation, found.stored, promised=found.promised, started=0.0
+        DATABASE, found.incarnation, found.stored_log, promised=found.promised_epoch, started=0.0
     )
 
 
@@ -98,8 +98,8 @@ def bootstrapped() -> dict[str, Disk]:
     disks = {name: Disk(seed) for seed, name in enumerate(EVERYONE)}
     for name, disk in disks.items():
         journal = opened(disk)
-        joined = JournalRecord(DATABASE, StoreJoined(member_of(name).incarnation))
-        base = [JournalRecord(DATABASE, StoreBootstrap(members_of(OLD)))] if name in OLD else []
+        joined = JournalRecord(DATABASE, StoreFollowerJoined(member_of(name).incarnation))
+        base = [JournalRecord(DATABASE, StoreInitialMembers(members_of(OLD)))] if name in OLD else []
         journal.write([joined, *base])
         journal.sync()
         journal.close()
@@ -114,13 +114,15 @@ def taken_over(disks: dict[str, Disk], entries: Entries) -> Stored:
     for _ in range(10):
         world.play("wait 3\nq tick\na tick\nb tick\nc tick\nd tick\n*->*")
     core = world.cores["q"]
-    assert isinstance(core, PrimaryCore)
+    assert isinstance(core, PrimaryStateMachine)
     assert core.leader is not None, "nobody takes over"
-    window = core.leader.window
+    window = core.leader.chunk_window
     world.play(
         "\n".join(f"q connected {name}" for name in EVERYONE if member_of(name) in core.followers_to_connect)
     )
-    world.play(f"*->*\nq propose {core.epoch}/{window.position(window.end).sequence + 1}z\n*->*")
+    world.play(
+        f"*->*\nq propose {core.epoch}/{window.position_before(window.end_ordinal).sequence + 1}z\n*->*"
+    )
     return world
 
 
@@ -129,13 +131,13 @@ def check(disks: dict[str, Disk], before: Stored) -> None:
         disk.lose_power()
     world = taken_over(disks, before.entries)
     core = world.cores["q"]
-    assert isinstance(core, PrimaryCore)
+    assert isinstance(core, PrimaryStateMachine)
     assert core.leader is not None
     last = next(name for name in world.entries.positions if name.endswith("z"))
     log = [chunk.position for chunk in world.entries.path(last)]
     assert set(before.committed) <= set(log), "a committed entry is gone"
     assert world.committed[-1] == log[-1], "the next primary commits nothing"
-    named = [chunk.members for chunk in world.entries.path(last) if chunk.members]
+    named = [chunk.new_members for chunk in world.entries.path(last) if chunk.new_members]
     assert core.leader.members == (named[-1] if named else members_of(OLD))
 
 
@@ -145,7 +147,7 @@ def test_a_change_of_members_survives_the_loss_of_all_power_at_every_write() -> 
     before.play(CHANGE)
     assert before.entries.positions["1/6"] in before.committed
     core = before.cores["p"]
-    assert isinstance(core, PrimaryCore)
+    assert isinstance(core, PrimaryStateMachine)
     assert core.leader is not None
     assert core.leader.members == members_of(NEW)
     failures = [(name, step) for name, disk in whole.items() for step in range(1, disk.steps + 1)]

@@ -15,7 +15,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.takeover import RequestPromise
+from raylite.actors.core.takeover import SendPromiseRequest
 from raylite.policies.errors import Error
 
 DELIVERIES = 1000
@@ -111,40 +111,46 @@ class World:
     def _hand(self, sent: Sent) -> None:
         core, message = self.cores[sent.receiver], sent.message
         match core:
-            case follower.FollowerLog() if isinstance(message, m.ToFollower):
+            case follower.FollowerLog() if isinstance(message, m.FollowerRequest):
                 self._carry_out(sent.receiver, core.receive(message, sent, self.now))
             case replica.ReplicaLog() if isinstance(message, m.Append):
                 self._carry_out(sent.receiver, core.receive(message), sent.sender)
             case replica.ReplicaLog() if isinstance(message, m.Diverged):
                 self._carry_out(sent.receiver, core.on_diverged(message))
-            case primary.PrimaryCore() if isinstance(message, m.Follow):
+            case primary.PrimaryStateMachine() if isinstance(message, m.Follow):
                 self._informed.discard((sent.receiver, sent.sender))
-                self._carry_out(sent.receiver, core.follow(sent.sender, message.committed, self.now))
-            case primary.PrimaryCore() if isinstance(message, m.FromFollower):
+                self._carry_out(sent.receiver, core.add_replica(sent.sender, message.committed, self.now))
+            case primary.PrimaryStateMachine() if isinstance(message, m.FollowerReply):
                 self._carry_out(sent.receiver, self._answered(core, sent, message))
             case _:
                 raise ValueError(f"{sent.receiver} takes no {message}")
 
     def _answered(
-        self, core: primary.PrimaryCore, sent: Sent, message: m.FromFollower
+        self, core: primary.PrimaryStateMachine, sent: Sent, message: m.FollowerReply
     ) -> Sequence[primary.Effect]:
         if not sent.about:
-            return core.received(seats.peer_id(core, sent.sender), message, self.now)
+            return core.on_reply(seats.peer_id(core, sent.sender), message, self.now)
         chunks = parse_chunks_metadata(message.after, message.chunks) if isinstance(message, m.Chunks) else []
-        return core.fetched(seats.peer_id(core, sent.about), message, chunks, self.now)
+        return core.on_fetch_reply(seats.peer_id(core, sent.about), message, chunks, self.now)
 
     def _carry_out(self, name: str, effects: Sequence[seats.Effect], asker: str = "") -> None:
         for effect in effects:
             match effect:
-                case follower.SendReply(to=Sent() as to):
+                case follower.SendReply(reply_to=Sent() as to):
                     self._send(name, to.sender, effect.message, to.about)
-                case follower.ReadIndexed(to=Sent() as to):
+                case follower.ReadIndexedChunks(reply_to=Sent() as to):
                     data = [self.entries.encoded(self.entries.show(chunk)) for chunk in effect.chunks]
-                    answer = m.Chunks(DATABASE, effect.after, data, effect.tail, effect.committed)
+                    answer = m.Chunks(
+                        DATABASE,
+                        effect.after_position,
+                        data,
+                        effect.last_entry_position,
+                        effect.commit_position,
+                    )
                     self._send(name, to.sender, answer, to.about)
                 case replica.ReplyToLeader():
                     self._send(name, asker, effect.message)
-                case RequestPromise():
+                case SendPromiseRequest():
                     self._send(name, name_of(effect.member), effect.message)
                 case SendAppend() | ForwardChunks() | FetchChunks() | SendRebase() | leader.SendDiverged():
                     self._replicator(name, effect)
@@ -155,29 +161,33 @@ class World:
         self, name: str, effect: SendAppend | ForwardChunks | FetchChunks | SendRebase | leader.SendDiverged
     ) -> None:
         core = self.cores[name]
-        assert isinstance(core, primary.PrimaryCore)
+        assert isinstance(core, primary.PrimaryStateMachine)
         assert core.leader is not None
         to = seats.peer_name(core, effect.peer)
         match effect:
             case FetchChunks():
-                read = m.ReadChunks(DATABASE, effect.source.incarnation, effect.after, 8 * 100)
-                self._send(name, name_of(effect.source), read, to)
+                read = m.ReadChunks(
+                    DATABASE, effect.source_follower.incarnation, effect.after_position, 8 * 100
+                )
+                self._send(name, name_of(effect.source_follower), read, to)
             case SendRebase():
                 incarnation = effect.peer.partition("/")[2]
-                rebase = m.Rebase(DATABASE, incarnation, effect.number, core.epoch, effect.base)
+                rebase = m.Rebase(
+                    DATABASE, incarnation, effect.message_number, core.epoch, effect.new_log_base
+                )
                 self._send(name, to, rebase)
             case leader.SendDiverged():
                 self._send(name, to, m.Diverged(DATABASE, core.epoch))
             case ForwardChunks():
                 self._send(name, to, self._append(core, to, effect, effect.chunks))
             case SendAppend():
-                chunks = core.leader.window.run(effect.first, effect.end)
+                chunks = core.leader.chunk_window.run(effect.first_ordinal, effect.end_ordinal)
                 data = [self.entries.encoded(self.entries.show(chunk)) for chunk in chunks]
                 self._send(name, to, self._append(core, to, effect, data))
 
     def _append(
         self,
-        core: primary.PrimaryCore,
+        core: primary.PrimaryStateMachine,
         to: str,
         effect: SendAppend | ForwardChunks,
         chunks: Sequence[bytes],
@@ -185,10 +195,10 @@ class World:
         assert core.leader is not None
         member = core.leader.peers[effect.peer].member
         epochs: tuple[tuple[int, int], ...] = ()
-        if member is None and core.history and (core.name, to) not in self._informed:
+        if member is None and core.log_history and (core.name, to) not in self._informed:
             self._informed.add((core.name, to))
-            epochs = core.history.epochs
+            epochs = core.log_history.epoch_table
         return m.Append(
-            DATABASE, member.incarnation if member else "", effect.number, core.epoch, core.directory,
-            effect.previous, list(chunks), effect.position, effect.committed, 0, epochs,
+            DATABASE, member.incarnation if member else "", effect.message_number, core.epoch, core.directory_id,
+            effect.previous_position, list(chunks), effect.end_position, effect.commit_position, 0, epochs,
         )  # fmt: skip

@@ -20,7 +20,7 @@ from raylite.policies.patterns import matches_pattern
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.application import application
-from raylite.router.http.ports import AnyoneMay, Authorizer, Leave, Target
+from raylite.router.http.ports import AllowAllAuthorizer, Authorizer, Leave, TargetDatabase
 from raylite.router.query.router import Router
 
 CREATED_US = 1_700_000_000_000_000
@@ -29,7 +29,7 @@ Message = MutableMapping[str, Any]
 
 
 class LocalDatabases:
-    """`Databases` and `Management` of a local system: its shop, and those that are made.
+    """`Databases` and `DatabaseManager` of a local system: its shop, and those that are made.
 
     opening: what `open` waits for.
     """
@@ -42,11 +42,11 @@ class LocalDatabases:
         self.opening: asyncio.Event | None = None
         self.deleted: list[DatabaseEntry] = []
 
-    async def find(self, name: str) -> Target:
+    async def find(self, name: str) -> TargetDatabase:
         entry = await self.lookup(name)
         driver = self.drivers[entry.name]
         router = self._routers.setdefault(entry.name, Router(entry.name, "weur", driver, driver))
-        return Target(router, entry.database_id)
+        return TargetDatabase(router, entry.database_id)
 
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
         if name in self._entries:
@@ -57,7 +57,7 @@ class LocalDatabases:
         self._entries[name] = entry
         return entry
 
-    async def page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
+    async def list_page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
         found = [one for name, one in sorted(self._entries.items()) if matches_pattern(name, pattern)]
         return DatabasePage(tuple(found[offset : offset + limit]), len(found))
 
@@ -73,7 +73,7 @@ class LocalDatabases:
             await self.opening.wait()
         return driver.database()
 
-    async def replicate(self, name: str, replication: str) -> DatabaseEntry:
+    async def set_replication(self, name: str, replication: str) -> DatabaseEntry:
         entry = msgspec.structs.replace(await self.lookup(name), replication=replication)
         self._entries[entry.name] = entry
         return entry
@@ -202,7 +202,7 @@ def served(
         if isinstance(system, ColdSystem):
             system.claim()
         await system.start()
-        client = Client(system, authorizer or AnyoneMay())
+        client = Client(system, authorizer or AllowAllAuthorizer())
         try:
             system.start_primary()
             await client.begin()

@@ -51,7 +51,7 @@ class Driver:
         return DatabaseInfo(self._name, self._id, "enam", (), ())
 
     async def moment(self, time_us: int) -> str:
-        return await self._primary().moment(self._id, time_us)
+        return await self._primary().bookmark_at_time(self._id, time_us)
 
     async def restore(self, bookmark: str) -> Restored:
         return await self._primary().restore(self._id, bookmark)
@@ -63,17 +63,17 @@ class Driver:
         return await self._primary().verify(self._id)
 
     async def span(self) -> TimeSpan:
-        return await self._primary().span(self._id)
+        return await self._primary().time_travel_span(self._id)
 
     def _primary(self) -> Primary:
         found = self._system.surroundings.services[primary_name(self._name)]
         assert isinstance(found, Primary)
         return found
 
-    def start(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
-        return asyncio.get_running_loop().create_task(self.ask(actor, query, query.seconds))
+    def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
+        return asyncio.get_running_loop().create_task(self.send_query(actor, query, query.seconds))
 
-    def ask_blocking(self, actor: str, query: Query, seconds: float) -> None:
+    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> None:
         """The event loop asks."""
 
     def cancel(self, actors: Sequence[str], number: int) -> None:
@@ -82,12 +82,14 @@ class Driver:
                 asyncio.ensure_future(self._system.surroundings.services[actor].cancel(number))
             )
 
-    async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
+    async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         answer = await (await self._connection(actor)).request(query, seconds)
         assert isinstance(answer, Answer | Failure)
         return answer
 
-    async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
+    async def send_transfer_request(
+        self, actor: str, request: TransferRequest, seconds: float
+    ) -> TransferReply | None:
         self.requests.append((actor, type(request).__name__))
         if type(request) in self.stuck:
             await asyncio.sleep(seconds)
@@ -98,10 +100,10 @@ class Driver:
         assert reply is None or isinstance(reply, TransferReply)
         return reply
 
-    async def route(self, name: str) -> Route:
-        return self.known(name)
+    async def get_route(self, name: str) -> Route:
+        return self.cached_route(name)
 
-    def known(self, name: str) -> Route:
+    def cached_route(self, name: str) -> Route:
         primary = primary_name(self._name)
         copies = [
             Candidate(one, one.rpartition(":")[2], primary=one == primary)
@@ -114,16 +116,16 @@ class Driver:
     def replica_file(self, route: Route) -> None:
         """There is no copy on this node."""
 
-    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+    async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def responded(self, name: str) -> None:
+    def on_database_responded(self, name: str) -> None:
         """Lookups have no budget here."""
 
-    def open_replica(self, name: str, route: Route) -> None:
+    def request_on_demand_replica(self, name: str, route: Route) -> None:
         """No replica starts on demand here."""
 
-    async def missed(self, name: str) -> None:
+    async def report_unresponsive_primary(self, name: str) -> None:
         """Nobody replaces anything here."""
 
     async def close(self) -> None:

@@ -14,17 +14,26 @@ from msgspec.structs import replace
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.follower import Follower
-from raylite.actors.ports.actors import Registrar
+from raylite.actors.ports.actors import InternalRegistryMethods
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.storage.files import FileSystem
 from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.handshake import Endpoint, Identity
 from raylite.actors.stream.server import connect
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, Value, from_failure
+from raylite.policies.query import (
+    NEEDS_WRITER,
+    Answer,
+    Failure,
+    Mode,
+    Query,
+    Statement,
+    Value,
+    error_from_failure,
+)
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.sql.hints import looks_like_read
@@ -37,7 +46,7 @@ class LocalSurroundings:
     """Finds services by name in a dictionary; a crash or an exit is noted."""
 
     def __init__(self) -> None:
-        self.services: dict[str, Service] = {}
+        self.services: dict[str, ActorService] = {}
         self.crashes: list[BaseException] = []
         self.left: list[str] = []
         self.missing: list[str] = []
@@ -51,29 +60,29 @@ class LocalSurroundings:
             raise Unreachable(actor, "there is no such service")
         return await self.services[actor].endpoint()
 
-    async def process_of(self, actor: str, *, refresh: bool) -> str:
+    async def locate_actor_process(self, actor: str, *, refresh: bool) -> str:
         with contextlib.suppress(Unreachable):
             return (await self.endpoint(actor)).host_actor or actor
         return actor
 
-    def host(self) -> str:
+    def node_address(self) -> str:
         return "127.0.0.1"
 
-    async def report_missing(self, database: str) -> None:
+    async def report_primary_missing(self, database: str) -> None:
         self.missing.append(database)
 
-    async def report_silent(self, database_ids: Sequence[str]) -> Sequence[str]:
+    async def report_unresponsive_primaries(self, database_ids: Sequence[str]) -> Sequence[str]:
         self.missing += database_ids
         return [one for one in database_ids if one in self.gone]
 
-    async def ensure_spare_worker(self, mark: Path) -> None:
+    async def ensure_spare_worker_process(self, mark: Path) -> None:
         """Without Ray there is none."""
 
     @property
     def peers(self) -> LocalSurroundings:
         return self
 
-    def registrar(self, seconds: float = 0.0) -> Registrar:
+    def internal_registry_proxy(self, seconds: float = 0.0) -> InternalRegistryMethods:
         return LocalRegistrar(self)
 
     def start_log_file(self, folder: Path, actor: str) -> None:
@@ -82,7 +91,7 @@ class LocalSurroundings:
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
         self.gauges[name, tags["actor"]] = value
 
-    def leave(self) -> None:
+    def request_exit(self) -> None:
         self.left.append("left")
 
     def exit(self) -> None:
@@ -98,7 +107,9 @@ class LocalRegistrar:
     def __init__(self, surroundings: LocalSurroundings) -> None:
         self._surroundings = surroundings
 
-    async def substitute(self, database_id: str, beside: Sequence[str], without: Sequence[str]) -> str:
+    async def choose_replacement_follower(
+        self, database_id: str, beside: Sequence[str], without: Sequence[str]
+    ) -> str:
         names = [name for name in self._surroundings.services if name.startswith("follower:")]
         return next((name for name in names if name not in (*beside, *without)), "")
 
@@ -189,11 +200,11 @@ class LocalSystem:
         if answer == NEEDS_WRITER:
             answer = await self.ask(actor, query)
         if isinstance(answer, Failure):
-            raise from_failure(answer)
+            raise error_from_failure(answer)
         assert isinstance(answer, Answer)
         return answer
 
-    async def ask_follower(self, index: int, message: m.ToFollower) -> object:
+    async def ask_follower(self, index: int, message: m.FollowerRequest) -> object:
         """The first answer, or error, of a follower, once it can be reached."""
         async with asyncio.timeout(10):
             while True:
@@ -209,10 +220,10 @@ class LocalSystem:
         query = Query(self.database_id, Mode.RUN, (Statement(sql, ()),), "", 5.0)
         answer = await (await self._connection(actor)).call(query, 10)
         if isinstance(answer, Failure):
-            raise from_failure(answer)
+            raise error_from_failure(answer)
         return answer
 
-    async def ask(self, actor: str, message: m.ToFollower | Query) -> object:
+    async def ask(self, actor: str, message: m.FollowerRequest | Query) -> object:
         """Asks until the actor is there and open, for ten seconds, or as long as the query has if that is longer."""
         seconds = max(10.0, message.seconds) if isinstance(message, Query) else 10.0
         async with asyncio.timeout(seconds):
@@ -220,7 +231,7 @@ class LocalSystem:
                 try:
                     reply = await (await self._connection(actor)).request(message, seconds)
                     if isinstance(reply, Failure) and reply != NEEDS_WRITER:
-                        raise from_failure(reply)
+                        raise error_from_failure(reply)
                     return reply
                 except Unreachable:
                     await asyncio.sleep(0.02)

@@ -41,7 +41,7 @@ class PythonSystem:
         await self.system.query("primary:shop", "SELECT 1")
 
     def run(self, work: Callable[[], Coroutine[object, object, T]]) -> T:
-        return background.run(work(), limits.START_SECONDS)
+        return background.run(work(), limits.ACTOR_START_TIMEOUT_SECONDS)
 
     def database(self, region: str = "weur") -> Database:
         """A driver's in that region."""

@@ -65,6 +65,6 @@ if __name__ == "__main__":
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a test run in the background ignores SIGINT
     limits.LONG_QUERY_SECONDS = 0.0  # a cancelled query stops at once
-    api.join_running = lambda data_dir: None
+    api.join_running_system = lambda data_dir: None
     with raylite.local(settings=json.loads(sys.argv[1])):
         main(["shell", "shop", "--create"])

@@ -26,10 +26,10 @@ from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
-from raylite.actors.registry.catalogue.catalogue import COLUMNS, Catalogue
+from raylite.actors.registry.catalogue.catalogue import DATABASE_COLUMNS, Catalogue
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
-from raylite.actors.registry.placement.versions import MessageVersions
-from raylite.actors.registry.repair.audit import PAGE_DATABASES, FollowerAudit
+from raylite.actors.registry.placement.versions import MessageVersionCounter
+from raylite.actors.registry.repair.audit import DATABASES_PER_AUDIT_PAGE, FollowerLogAudit
 from raylite.actors.sqlite.connection import connect
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -38,9 +38,9 @@ from raylite.policies.placement.followers import choose_followers, place_followe
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import BUILT_IN_REGIONS, Regions
 from raylite.policies.routing import Nearest
-from raylite.policies.system import FollowerSite, Node
+from raylite.policies.system import FollowerLocation, Node
 from raylite.router.query.ports import Route
-from raylite.router.transport.route_cache import candidates
+from raylite.router.transport.route_cache import build_routing_candidates
 
 T = TypeVar("T")
 REGIONS: Final = (*BUILT_IN_REGIONS, "one", "another", "third")
@@ -76,7 +76,7 @@ def timed(work: Callable[[], T], times: int = 1) -> tuple[float, T]:
     return 1000 * min(after - before for before, after in pairwise(moments)), found
 
 
-def fill(path: Path, count: int, awake: int, sites: Sequence[FollowerSite]) -> None:
+def fill(path: Path, count: int, awake: int, sites: Sequence[FollowerLocation]) -> None:
     """The catalogue of so many databases, the first of them awake; by its own methods it would take an hour."""
     followers = [site.follower for site in sites]
     with closing(connect(str(path), 2)) as connection:
@@ -99,7 +99,8 @@ def fill(path: Path, count: int, awake: int, sites: Sequence[FollowerSite]) -> N
                 "active" if number < awake else "hibernated",
             )
             cursor.execute(
-                f"INSERT INTO databases ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, 'auto', '{{}}')", row
+                f"INSERT INTO databases ({DATABASE_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, 'auto', '{{}}')",
+                row,
             )
         cursor.execute("COMMIT")
 
@@ -107,15 +108,15 @@ def fill(path: Path, count: int, awake: int, sites: Sequence[FollowerSite]) -> N
 class LostRegion:
     """Sleeping databases some of whose followers were in a region that is gone for good."""
 
-    def __init__(self, catalogue: Catalogue, sites: Sequence[FollowerSite], nodes: int) -> None:
+    def __init__(self, catalogue: Catalogue, sites: Sequence[FollowerLocation], nodes: int) -> None:
         self._catalogue, self._nodes = catalogue, nodes
         self._lost = {site.follower for site in sites if site.region == REGIONS[0]}
         self._present = {site.follower for site in sites} - self._lost
         self._healed: dict[str, tuple[str, ...]] = {}
 
     async def page(self, after: str, limit: int) -> list[DatabaseEntry]:
-        """See `Catalogue.page`, with the members that each has by now."""
-        return [self._as_it_is(one) for one in await self._catalogue.page(after, limit)]
+        """See `Catalogue.list_page`, with the members that each has by now."""
+        return [self._as_it_is(one) for one in await self._catalogue.list_page(after, limit)]
 
     def _as_it_is(self, entry: DatabaseEntry) -> DatabaseEntry:
         healed, members = self._healed.get(entry.database_id, ()), entry.members
@@ -142,12 +143,14 @@ class LostRegion:
         return self._present
 
     async def width(self) -> int:
-        """As `Registry._max_repairs`."""
-        return limits.REPAIR_WAKES_PER_NODE * self._nodes
+        """As `Registry._max_concurrent_repairs`."""
+        return limits.MAX_WAKES_FOR_REPAIR_PER_NODE * self._nodes
 
     async def until_healed(self) -> tuple[int, float]:
         """How many followers were replaced, and the seconds from the loss until the last one."""
-        sleepers = FollowerAudit(self.page, self.present, self.ask, self.heal, self.width, virtual_loop.now)
+        sleepers = FollowerLogAudit(
+            self.page, self.present, self.ask, self.heal, self.width, virtual_loop.now
+        )
         began, running = virtual_loop.now(), asyncio.ensure_future(sleepers.run())
         replaced, at = 0, began
         while not replaced or virtual_loop.now() - at < 2 * limits.FOLLOWER_GONE_SECONDS:
@@ -190,7 +193,9 @@ def main() -> None:
         size = path.stat().st_size + path.with_name("catalogue-wal").stat().st_size
         print(f"the catalogue: {size / 1e6:.0f} MB")
         show_routing(database.catalogue)
-        took, found = timed(lambda: asyncio.run(database.catalogue.page("customer-5", PAGE_DATABASES)))
+        took, found = timed(
+            lambda: asyncio.run(database.catalogue.list_page("customer-5", DATABASES_PER_AUDIT_PAGE))
+        )
         print(f"looking at {len(found):,} that sleep: {took:.0f} ms of the registry")
         lost = LostRegion(database.catalogue, sites, given.nodes - given.nodes // len(REGIONS))
         took, (replaced, seconds) = timed(lambda: virtual_loop.run(lost.until_healed()))
@@ -203,10 +208,10 @@ def main() -> None:
 def show_routing(catalogue: Catalogue) -> None:
     """What a change of one database costs the registry, and what routers get."""
 
-    awake, versions = AwakeDatabases(), MessageVersions()
+    awake, versions = AwakeDatabases(), MessageVersionCounter()
     versions.epoch = 1
-    for found in asyncio.run(catalogue.all(awake=True)):
-        awake.put(found.name, found)
+    for found in asyncio.run(catalogue.list_databases(awake=True)):
+        awake.update_entry(found.name, found)
 
     def publish_one() -> None:
         route_publisher.mark_changed("customer-77")
@@ -222,11 +227,11 @@ def show_routing(catalogue: Catalogue) -> None:
     entry, policy = cluster.table.routes["customer-77"], Nearest()
 
     def choose() -> Route:
-        copies = candidates(entry, {}, {})
+        copies = build_routing_candidates(entry, {}, {})
         return Route.from_candidates(entry.database_id, entry.primary.actor, copies, policy, "weur")
 
     took, route = timed(choose, 50)
-    print(f"a routing choice among {len(route.nearest)} copies: {1000 * took:.0f} microseconds")
+    print(f"a routing choice among {len(route.actors_nearest_first)} copies: {1000 * took:.0f} microseconds")
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import Error
-from raylite.policies.query import Answer, Failure, Query, to_failure
+from raylite.policies.query import Answer, Failure, Query, error_to_failure
 
 
 class CatalogueDatabase:
@@ -16,12 +16,12 @@ class CatalogueDatabase:
 
     def __init__(self, path: Path) -> None:
         path.write_bytes(EMPTY_DATABASE)
-        self.engine = Engine.writer(str(path))
+        self.engine = Engine.open_writer(str(path))
         self.refusal: Error | None = None
         self.catalogue = Catalogue("registry", self._ask)
 
     async def _ask(self, query: Query) -> Answer | Failure:
         found = self.engine.execute(query, 5.0, self.refusal)
         if found.error is not None:
-            return to_failure(found.error)
+            return error_to_failure(found.error)
         return Answer(found.results, "", "", "", True, found.wrote)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from raylite.actors.platform.progress import Progress
-from raylite.actors.ports.cluster import ActorProcessState, DiskSurvey
+from raylite.actors.platform.progress import EventLoopHealth
+from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Unreachable
-from raylite.policies.placement.storage_nodes import HELD_NODES_SCOPE, SurveyScope
+from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, JournalScanScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import FollowerSite, Node, PrimaryConfig, replica_name
+from raylite.policies.system import FollowerLocation, Node, PrimaryConfig, replica_name
 
 
 class FakeActor:
@@ -27,11 +27,11 @@ class FakeActor:
         if not self._name.startswith("follower:"):
             await self._cluster.up.wait()
 
-    async def observe(self, pid: int) -> Progress:
+    async def observe(self, pid: int) -> EventLoopHealth:
         if self._name in self._cluster.silent_followers:
             raise Unreachable(self._name, "it does not respond")
         is_stalled = not (self._cluster.is_progressing or self._cluster.state)
-        return Progress(is_stalled, self._cluster.cpu_share * asyncio.get_running_loop().time())
+        return EventLoopHealth(is_stalled, self._cluster.cpu_share * asyncio.get_running_loop().time())
 
     async def pid(self) -> int:
         return 1
@@ -84,57 +84,65 @@ class FakeCluster:
     ) -> None:
         self.done.append(("replica", replica_name(entry.name, region), avoid, strictly))
 
-    def actor(self, kind, name, *, host="", seconds=0.0):
+    def actor_proxy(self, kind, name, *, host="", seconds=0.0):
         return FakeActor(self, name)
 
-    async def hosts(self) -> Sequence[str]:
+    async def host_names(self) -> Sequence[str]:
         return ()
 
-    async def kill(self, actor: str) -> None:
+    async def kill_actor(self, actor: str) -> None:
         self.done.append(("kill", actor))
 
-    async def copies(self) -> Sequence[str]:
+    async def dedicated_actor_names(self) -> Sequence[str]:
         return self.named
 
-    async def whereabouts(self, actor: str) -> ActorProcessState:
+    async def actor_process_state(self, actor: str) -> ActorProcessState:
         return self.there
 
-    async def publish(self, table: RoutingTable) -> None:
-        if table.version > self.table.version and table.since in (0, self.table.version):
-            kept = self.table.routes if table.since else {}
-            routes = {name: one for name, one in (kept | table.routes).items() if name not in table.gone}
+    async def publish_routing_table(self, table: RoutingTable) -> None:
+        if table.version > self.table.version and table.base_version in (0, self.table.version):
+            kept = self.table.routes if table.base_version else {}
+            routes = {
+                name: one
+                for name, one in (kept | table.routes).items()
+                if name not in table.removed_databases
+            }
             self.table = RoutingTable(table.version, routes)
 
-    async def published(self) -> int:
+    async def routing_table_version(self) -> int:
         return self.table.version
 
-    async def replace_routing(self) -> None:
+    async def replace_routing_actor(self) -> None:
         self.done.append(("replace routing",))
 
     async def nodes(self) -> list[Node]:
         return list(self.alive)
 
-    async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
+    async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:
         for site in sites:
             if site.follower in self.ended:
                 self.done.append(("follower", site.follower))
                 self.ended.remove(site.follower)
 
-    async def survey(
-        self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
-    ) -> DiskSurvey:
+    async def scan_disks_and_start_followers(
+        self,
+        sites: Sequence[FollowerLocation],
+        *,
+        spare: bool,
+        scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+    ) -> DiskScanResult:
         if self.broken:
             raise Unreachable("a disk", "it cannot be read")
         self.done.append(("survey", spare))
         names = {site.follower for site in sites}
-        new = [FollowerSite(f"follower:{node.id}", node.id, node.region) for node in self.alive]
+        new = [FollowerLocation(f"follower:{node.id}", node.id, node.region) for node in self.alive]
         heard = [site for site in new if site.follower not in names and site.node not in self.silent]
-        return DiskSurvey((*sites, *heard), silent=tuple(self.silent))
+        return DiskScanResult((*sites, *heard), unresponsive_nodes=tuple(self.silent))
 
-    async def note_registry_members(self, members: Members) -> None:
+    async def store_registry_members(self, members: Members) -> None:
         self.done.append(("registry members", *(one.follower for one in members.current)))
 
-    async def draining(self) -> dict[str, bool]:
+    async def draining_nodes(self) -> dict[str, bool]:
         return {}
 
     def directory(self, database_id: str, role: str) -> str:

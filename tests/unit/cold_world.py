@@ -15,7 +15,7 @@ from tests.unit.replica_process import check_of
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.manifest import Manifest, SnapshotState
-from raylite.actors.cold.names import SegmentName, time_record_name
+from raylite.actors.cold.names import SegmentName, clock_record_name
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store
@@ -25,9 +25,9 @@ from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalReader
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Error
-from raylite.policies.limits import COLD_GRACE_SECONDS
+from raylite.policies.limits import UNREFERENCED_OBJECT_GRACE_SECONDS
 from raylite.policies.quorum import Members
 
 DATABASE = "c01dc01d"
@@ -102,7 +102,7 @@ class MemoryStore:
 
     def settle(self) -> None:
         """It was noted long ago that it would be this time now: what is old now may go at once."""
-        self.objects[time_record_name(self.time)] = (b"", self.time - COLD_GRACE_SECONDS)
+        self.objects[clock_record_name(self.time)] = (b"", self.time - UNREFERENCED_OBJECT_GRACE_SECONDS)
 
     def copy(self) -> MemoryStore:
         other = MemoryStore()
@@ -143,7 +143,7 @@ class Log:
         directory.mkdir(parents=True, exist_ok=True)
         self.path = directory / "log.db"
         self.path.write_bytes(image)
-        self.database_id, self.start, self.image = database_id, start or origin(database_id), image
+        self.database_id, self.start, self.image = database_id, start or initial_bookmark(database_id), image
         self.time_us = START_US
         self.writer = EntryWriter(epoch, self.start, 0, lambda: self.time_us)
         self.connection = connect(str(self.path), apsw.SQLITE_OPEN_READWRITE)
@@ -160,7 +160,7 @@ class Log:
 
     @property
     def end(self) -> Bookmark:
-        return self.writer.tail
+        return self.writer.last_chunk_position
 
     def begin(self) -> None:
         """The first reign, with the table that `fill` writes to."""
@@ -188,11 +188,11 @@ class Log:
         """A new reign begins. note: of a write with a key that changed nothing."""
         self.time_us += 1_000_000
         self.writer = EntryWriter(epoch, self.end, self.time_us, lambda: self.time_us)
-        return self._add([self.writer.empty(note)])
+        return self._add([self.writer.create_empty_entry(note)])
 
     def members(self, members: Members) -> Entry:
         self.time_us += 1_000_000
-        return self._add([self.writer.members(members)])
+        return self._add([self.writer.create_membership_entry(members)])
 
     def chunks(self, first: int = 0, end: int | None = None) -> list[bytes]:
         return [chunk for entry in self.entries[first:end] for chunk in entry.chunks]
@@ -206,26 +206,28 @@ class Log:
         self.connection.close()
 
     def _on_commit(self, _connection: apsw.Connection, _name: str, frames: int) -> int:
-        commit = self.reader.commit(frames)
-        made = self.writer.write(commit.page_size, commit.database_pages, commit.pages, self.reader.read)
+        commit = self.reader.read_commit(frames)
+        made = self.writer.create_write_entry(
+            commit.page_size, commit.database_page_count, commit.page_frames, self.reader.read_page
+        )
         self._add(list(made))
         return apsw.SQLITE_OK
 
     def _add(self, made: Sequence[NewChunk]) -> Entry:
-        chunks = tuple(_bytes(one.source) for one in made)
+        chunks = tuple(_bytes(one.data_source) for one in made)
         for one in chunks:
             header, pages = decode_pages(one)
-            image = bytearray(self.image.ljust(header.database_pages * PAGE_SIZE, b"\0"))
-            for number, content in zip(pages.numbers, pages.contents, strict=True):
+            image = bytearray(self.image.ljust(header.database_page_count * PAGE_SIZE, b"\0"))
+            for number, content in zip(pages.page_numbers, pages.contents, strict=True):
                 image[(number - 1) * PAGE_SIZE : number * PAGE_SIZE] = content
-            if header.database_pages:
-                self.image = bytes(image[: header.database_pages * PAGE_SIZE])
+            if header.database_page_count:
+                self.image = bytes(image[: header.database_page_count * PAGE_SIZE])
         self.entries.append(Entry(self.end, made[-1].time_us, chunks, self.image))
         return self.entries[-1]
 
 
 def _bytes(source: bytes | WalChunk) -> bytes:
-    return source.load() if isinstance(source, WalChunk) else source
+    return source.read_and_encode() if isinstance(source, WalChunk) else source
 
 
 _RUNS = iter(range(1, 1 << 62))
@@ -238,7 +240,7 @@ def new_run() -> SnapshotUpload:
 def begun(store: Store | None = None) -> Archive:
     """An archive with nothing but its beginning."""
     made = Archive(store or MemoryStore(), DATABASE)
-    made.bootstrap(new_run())
+    made.upload_empty_snapshot(new_run())
     return made
 
 
@@ -246,7 +248,7 @@ def upload(archive: Archive, log: Log, cuts: Sequence[int], first: int = 0) -> l
     """Uploads the log's entries in segments that end behind these numbers of entries."""
     names: list[SegmentName] = []
     for cut in cuts:
-        names.append(archive.upload(log.position(first), log.chunks(first, cut)))
+        names.append(archive.upload_segment(log.position(first), log.chunks(first, cut)))
         first = cut
     return names
 
@@ -254,10 +256,10 @@ def upload(archive: Archive, log: Log, cuts: Sequence[int], first: int = 0) -> l
 class ImagePages(msgspec.Struct, frozen=True):
     """A source of pages in memory."""
 
-    state: SnapshotState
+    snapshot_state: SnapshotState
     image: bytes
 
-    def read(self, first: int, count: int) -> bytes:
+    def try_read_on_calling_thread(self, first: int, count: int) -> bytes:
         return self.image[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
 
@@ -267,8 +269,8 @@ def snapshot_at(
     """A snapshot of the log's database after `count` entries."""
     entry = log.entries[count - 1]
     pages = len(entry.image) // PAGE_SIZE
-    state = SnapshotState(log.database_id, entry.position, entry.time_us, pages, epochs=((1, 1),))
-    return archive.snapshot(ImagePages(state, entry.image), run or new_run(), corrupt)
+    state = SnapshotState(log.database_id, entry.position, entry.time_us, pages, epoch_starts=((1, 1),))
+    return archive.upload_snapshot(ImagePages(state, entry.image), run or new_run(), corrupt)
 
 
 def restored(archive: Archive, goal: Bookmark, path: Path) -> bytes:
@@ -276,7 +278,7 @@ def restored(archive: Archive, goal: Bookmark, path: Path) -> bytes:
     state = restore(archive, goal, RealFileSystem(), path)
     image = path.read_bytes()
     assert state.bookmark == goal
-    assert state.database_pages * PAGE_SIZE == len(image)
+    assert state.page_count * PAGE_SIZE == len(image)
     assert integrity(path) == "ok"
     return image
 

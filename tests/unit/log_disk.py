@@ -237,7 +237,7 @@ class Disk:
     def make_directory(self, path: Path) -> None:
         pass
 
-    def names(self, path: Path) -> list[str]:
+    def list_directory(self, path: Path) -> list[str]:
         return sorted(name.name for name in self._names if name.parent == path)
 
     def rename(self, old: Path, new: Path) -> None:

@@ -13,27 +13,32 @@ from raylite.actors.core.chunk import (
     ChunkHeader,
     ChunkPages,
     EntryKind,
-    describe,
     encode,
+    parse_chunk_metadata,
     parse_chunks_metadata,
 )
 from raylite.actors.core.log import UnindexedRange
 from raylite.actors.core.log_effects import (
-    StoreBase,
-    StoreBootstrap,
     StoreChunk,
-    StoreCommitted,
-    StoreDiscarded,
-    StoreDropped,
-    StorePromise,
-    StoreTruncate,
+    StoreCommitPosition,
+    StoreDatabaseDeleted,
+    StoreInitialMembers,
+    StoreLogBase,
+    StoreLogDiscarded,
+    StoreLogTruncation,
+    StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogBase
-from raylite.actors.follower.checkpoint import Checkpoint, CheckpointEntry, LogState, make_checkpoint_entry
+from raylite.actors.follower.checkpoint import (
+    Checkpoint,
+    CheckpointEntry,
+    PersistentLogState,
+    make_checkpoint_entry,
+)
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
-from raylite.actors.follower.records import Change, JournalRecord, StoreJoined
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.actors.follower.records import JournalChange, JournalRecord, StoreFollowerJoined
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.quorum import Member, Members
 
 OWNER = JournalOwner("follower:1", "system")
@@ -55,7 +60,7 @@ class Held:
     dropped: bool = False
 
     def end(self, database: str) -> Bookmark:
-        return self.chunks[-1][0] if self.chunks else self.base or origin(database)
+        return self.chunks[-1][0] if self.chunks else self.base or initial_bookmark(database)
 
     def start_after(self, base: LogBase) -> None:
         """What follows the base stays, if it is there."""
@@ -84,27 +89,27 @@ def apply(state: State, record: JournalRecord) -> None:
     """The state after one more record."""
     held = state.setdefault(record.database, Held())
     match record.change:
-        case StoreJoined(incarnation):
-            start = origin(record.database)
+        case StoreFollowerJoined(incarnation):
+            start = initial_bookmark(record.database)
             state[record.database] = Held(incarnation, committed=start, base=start)
-        case StoreBootstrap(members):
+        case StoreInitialMembers(members):
             held.members = members
-        case StorePromise(epoch):
+        case StorePromisedEpoch(epoch):
             held.promised = epoch
         case StoreChunk(chunk, encoded):
-            held.chunks.append((chunk.position, chunk.last, encoded))
-        case StoreTruncate(position):
+            held.chunks.append((chunk.position, chunk.is_last_in_entry, encoded))
+        case StoreLogTruncation(position):
             while held.end(record.database) != position:
                 held.chunks.pop()
-        case StoreCommitted(committed):
+        case StoreCommitPosition(committed):
             held.committed = committed
-        case StoreBase(base):
+        case StoreLogBase(base):
             held.start_after(base)
-        case StoreDiscarded():
+        case StoreLogDiscarded():
             held.discarded, held.chunks, held.members = True, [], None
-            held.committed = held.base = origin(record.database)
-        case StoreDropped():
-            start = origin(record.database)
+            held.committed = held.base = initial_bookmark(record.database)
+        case StoreDatabaseDeleted():
+            start = initial_bookmark(record.database)
             state[record.database] = Held(held.incarnation, committed=start, base=start, dropped=True)
 
 
@@ -121,35 +126,35 @@ def trimmed(state: State) -> State:
 def observe(journal: Journal) -> State:
     """What a journal says it recovered, with the bytes that it reads back."""
     found: State = {}
-    for database, one in journal.recovered.items():
-        log = one.stored
+    for database, one in journal.recovered_logs.items():
+        log = one.stored_log
         older = [data for part in log.unindexed_ranges for data in _read(journal, database, part)]
-        contents = older + journal.read_chunks(log.index.record_locations)
+        contents = older + journal.read_chunks(log.log_index.record_locations)
         chunks = [
-            (chunk.position, chunk.last, data)
-            for chunk, data in zip(parse_chunks_metadata(log.base, contents), contents, strict=True)
+            (chunk.position, chunk.is_last_in_entry, data)
+            for chunk, data in zip(parse_chunks_metadata(log.base_position, contents), contents, strict=True)
         ]
         assert one.database == database
         assert [position for position, _, _ in chunks[len(older) :]] == [
-            chunk.position for chunk in log.index.chunks
+            chunk.position for chunk in log.log_index.chunks
         ]
         found[database] = Held(
             one.incarnation,
-            start.members if (start := log.start) else None,
-            one.promised,
-            log.committed,
-            log.base,
+            start.members if (start := log.base_with_metadata) else None,
+            one.promised_epoch,
+            log.commit_position,
+            log.base_position,
             chunks,
-            one.discarded,
-            one.dropped,
+            one.is_discarded_as_corrupt,
+            one.is_database_deleted,
         )
     return found
 
 
 def _read(journal: Journal, database: str, part: UnindexedRange) -> list[bytes]:
     """A part that the journal has forgotten, read in steps."""
-    position, found = part.start.position, list[bytes]()
-    while position != part.end:
+    position, found = part.start_base.position, list[bytes]()
+    while position != part.end_position:
         more = journal.read_unindexed_chunks(database, part, position, 3000)
         assert more
         found += more
@@ -162,7 +167,7 @@ def make_chunk(end: Bookmark, *, epoch: int, sequence: int, number: int, last: b
     page = Random(f"{end}{epoch}{number}").randbytes(size)
     header = ChunkHeader(EntryKind.WRITE, last, epoch, sequence, number, 0, size, 1)
     encoded = encode(header, ChunkPages((1,), (page,)))
-    return StoreChunk(describe(end, encoded), encoded)
+    return StoreChunk(parse_chunk_metadata(end, encoded), encoded)
 
 
 def entry(
@@ -185,7 +190,7 @@ def entries(
 ) -> list[JournalRecord]:
     """`count` entries of one piece each, behind `end` or as the first ones."""
     made: list[JournalRecord] = []
-    end = end or origin(database)
+    end = end or initial_bookmark(database)
     for _ in range(count):
         made += entry(database, end, size=size)
         end = position_of(made[-1])
@@ -207,9 +212,9 @@ def begin(database: str) -> list[JournalRecord]:
     """A database's first records."""
     members = Members((Member("follower:1", f"incarnation of {database}"),))
     return [
-        JournalRecord(database, StoreJoined(f"incarnation of {database}")),
-        JournalRecord(database, StoreBootstrap(members)),
-        JournalRecord(database, StorePromise(1)),
+        JournalRecord(database, StoreFollowerJoined(f"incarnation of {database}")),
+        JournalRecord(database, StoreInitialMembers(members)),
+        JournalRecord(database, StorePromisedEpoch(1)),
     ]
 
 
@@ -246,10 +251,10 @@ class Writer:
         if choice < 0.87:
             return [JournalRecord(database, change) for change in self._base(held)]
         if choice < 0.92:
-            return [JournalRecord(database, StorePromise(held.promised + self._random.randint(1, 3)))]
+            return [JournalRecord(database, StorePromisedEpoch(held.promised + self._random.randint(1, 3)))]
         if choice < 0.98:
             return [JournalRecord(database, change) for change in self._cut(database, held)]
-        return [JournalRecord(database, StoreDiscarded() if choice < 0.99 else StoreDropped())]
+        return [JournalRecord(database, StoreLogDiscarded() if choice < 0.99 else StoreDatabaseDeleted())]
 
     def _chunk(self, database: str, held: Held) -> StoreChunk:
         end = held.end(database)
@@ -264,16 +269,16 @@ class Writer:
         epoch = max(held.promised, end.epoch)
         return make_chunk(end, epoch=epoch, sequence=end.sequence + 1, number=0, last=last, size=size)
 
-    def _confirm(self, database: str, held: Held) -> list[Change]:
+    def _confirm(self, database: str, held: Held) -> list[JournalChange]:
         assert held.committed is not None
         above = [
             position
             for position, last, _ in held.chunks
             if last and position.sequence > held.committed.sequence
         ]
-        return [StoreCommitted(self._random.choice(above))] if above else []
+        return [StoreCommitPosition(self._random.choice(above))] if above else []
 
-    def _base(self, held: Held) -> list[Change]:
+    def _base(self, held: Held) -> list[JournalChange]:
         """Behind a confirmed entry of the log, or now and then behind one that it never had."""
         assert held.committed is not None
         if held.members is None:
@@ -287,14 +292,14 @@ class Writer:
             sequence = held.committed.sequence + self._random.randint(1, 20)
             digest = self._random.randbytes(12)
             position = Bookmark(held.committed.epoch, sequence, held.committed.history, digest)
-            return [StoreBase(LogBase(position, held.members, ((1, 1),), 5))]
-        return [StoreBase(LogBase(self._random.choice(whole), held.members))] if whole else []
+            return [StoreLogBase(LogBase(position, held.members, ((1, 1),), 5))]
+        return [StoreLogBase(LogBase(self._random.choice(whole), held.members))] if whole else []
 
-    def _cut(self, database: str, held: Held) -> list[Change]:
+    def _cut(self, database: str, held: Held) -> list[JournalChange]:
         assert held.committed is not None
-        positions = [held.base or origin(database), *(position for position, _, _ in held.chunks)]
+        positions = [held.base or initial_bookmark(database), *(position for position, _, _ in held.chunks)]
         cuttable = positions[positions.index(held.committed) : -1]
-        return [StoreTruncate(self._random.choice(cuttable))] if cuttable else []
+        return [StoreLogTruncation(self._random.choice(cuttable))] if cuttable else []
 
 
 def opened(disk: Disk, *, segment_bytes: int = 24 << 10) -> Journal:
@@ -302,13 +307,13 @@ def opened(disk: Disk, *, segment_bytes: int = 24 << 10) -> Journal:
     return Journal.open(DIRECTORY, OWNER, disk, segment_bytes=segment_bytes, lock_seconds=0, salt=disk.salt)
 
 
-def first_needed(states: Iterable[LogState], newest: int) -> int:
+def first_needed(states: Iterable[PersistentLogState], newest: int) -> int:
     """Return the oldest segment with a chunk of one of these logs, or `newest` if there is none."""
-    return min([newest, *(one for state in states if (one := state.stored.oldest_segment) is not None)])
+    return min([newest, *(one for state in states if (one := state.stored_log.oldest_segment) is not None)])
 
 
 def checkpoint_of(
-    states: Iterable[LogState], first: int, deleted: Iterable[CheckpointEntry] = ()
+    states: Iterable[PersistentLogState], first: int, deleted: Iterable[CheckpointEntry] = ()
 ) -> Checkpoint:
     """Return a checkpoint that replaces the segments before `first`. They must hold no chunk of these logs."""
     return Checkpoint(first, (*(make_checkpoint_entry(state, first) for state in states), *deleted))

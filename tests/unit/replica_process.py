@@ -20,9 +20,9 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileRecord
-from raylite.actors.storage.files import RealWalIo
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMetadata
+from raylite.actors.storage.files import RealWalFileOperations
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.query import Mode, Query, Statement
 
@@ -141,7 +141,7 @@ class Counter:
             os.write(said, line.encode())
 
 
-class Numbered(RealWalIo):
+class Numbered(RealWalFileOperations):
     def __init__(self, counter: Counter) -> None:
         self.counter = counter
 
@@ -149,29 +149,31 @@ class Numbered(RealWalIo):
         self.counter.step()
         super().write(fd, data, offset)
 
-    def put(self, cells: memoryview, index: int, value: int) -> None:
+    def store_atomically(self, cells: memoryview, index: int, value: int) -> None:
         self.counter.step()
-        super().put(cells, index, value)
+        super().store_atomically(cells, index, value)
 
-    def copy(self, target: memoryview, offset: int, data: bytes) -> None:
+    def copy_to_mapped_memory(self, target: memoryview, offset: int, data: bytes) -> None:
         self.counter.step()
-        super().copy(target, offset, data)
+        super().copy_to_mapped_memory(target, offset, data)
 
 
 class NumberedDirectory(DatabaseDirectory):
     counter = Counter(0)
 
-    def write_record(self, record: DatabaseFileRecord) -> None:
+    def write_file_metadata(self, record: DatabaseFileMetadata) -> None:
         self.counter.step()
-        super().write_record(record)
+        super().write_file_metadata(record)
 
 
 def play(scenario: Scenario, fatal: int, said: int, go: int) -> None:
     """Runs a scenario as a process that may be killed; says each line of progress into a pipe."""
     counter = Counter(fatal)
-    directory = NumberedDirectory.claim(Path(scenario.directory), 0)
+    directory = NumberedDirectory.create_and_lock(Path(scenario.directory), 0)
     directory.counter = counter
-    file = ReplicaFile(DatabaseGeneration.begin(directory, scenario.database_id), Numbered(counter))
+    file = ReplicaFile(
+        DatabaseFileGeneration.create_from_previous(directory, scenario.database_id), Numbered(counter)
+    )
     for step in scenario.steps:
         match step:
             case Step(op="append"):
@@ -185,7 +187,7 @@ def play(scenario: Scenario, fatal: int, said: int, go: int) -> None:
             case Step(op="checkpoint"):
                 file.checkpoint()
             case Step(op="arm"):
-                os.write(said, f"ready {file.database}\n".encode())
+                os.write(said, f"ready {file.database_path}\n".encode())
                 os.read(go, 1)
                 counter.armed = True
             case _:

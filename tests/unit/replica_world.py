@@ -14,16 +14,16 @@ import apsw
 import msgspec
 from tests.unit.replica_process import Command, Reply, check_of, state_of
 
-from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, EntryKind, describe, encode
+from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, EntryKind, encode, parse_chunk_metadata
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.files import WalIo
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.files import WalFileOperations
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalCommit, WalReader
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.query import Value
 
 DATABASE = "d0c"
@@ -64,7 +64,7 @@ def cut_into_chunks(
         last = number == len(parts) - 1
         header = ChunkHeader(kind, last, epoch, sequence, number, 0, size, database_pages)
         encoded.append(encode(header, ChunkPages([page for page, _ in part], [data for _, data in part])))
-        chunks.append(describe(previous, encoded[-1]))
+        chunks.append(parse_chunk_metadata(previous, encoded[-1]))
         previous = chunks[-1].position
     return Entry(chunks, encoded, state)
 
@@ -107,7 +107,7 @@ class Primary:
 
     @property
     def tail(self) -> Bookmark:
-        return self.entries[-1].position if self.entries else origin(DATABASE)
+        return self.entries[-1].position if self.entries else initial_bookmark(DATABASE)
 
     def state(self, position: Bookmark) -> str:
         for entry in self.entries:
@@ -139,14 +139,14 @@ class Primary:
         self.connection.close()
 
     def _on_commit(self, _connection: apsw.Connection, _name: str, frames: int) -> int:
-        commit = self.reader.commit(frames)
+        commit = self.reader.read_commit(frames)
         self.commits.append(commit)
-        pages = [(page, self.reader.read(frame)) for page, frame in commit.pages]
+        pages = [(page, self.reader.read_page(frame)) for page, frame in commit.page_frames]
         entry = cut_into_chunks(
             self.tail,
             pages,
             epoch=self.epoch,
-            database_pages=commit.database_pages,
+            database_pages=commit.database_page_count,
             per_chunk=self.per_chunk,
         )
         state = _state_elsewhere(self.path) if self.keeps_states else ""
@@ -202,7 +202,9 @@ class Process:
 class Copy:
     """A replica of a primary, with readers in this process and another. All of it is closed in the right order."""
 
-    def __init__(self, path: Path, primary: Primary, process: Process, medium: WalIo | None = None) -> None:
+    def __init__(
+        self, path: Path, primary: Primary, process: Process, medium: WalFileOperations | None = None
+    ) -> None:
         self.primary, self.process = primary, process
         self._path, self._medium = path, medium
         self._near: dict[str, Connection] = {}
@@ -210,8 +212,8 @@ class Copy:
         self.open()
 
     def open(self) -> None:
-        self.directory = DatabaseDirectory.claim(self._path, 0)
-        self.generation = DatabaseGeneration.begin(self.directory, DATABASE)
+        self.directory = DatabaseDirectory.create_and_lock(self._path, 0)
+        self.generation = DatabaseFileGeneration.create_from_previous(self.directory, DATABASE)
         self.file = ReplicaFile(self.generation, self._medium)
         self.is_open = True
 
@@ -227,19 +229,19 @@ class Copy:
     def near(self, name: str = "idle") -> Connection:
         """A reader of this process."""
         if name not in self._near:
-            self._near[name] = connect(str(self.file.database), apsw.SQLITE_OPEN_READONLY)
+            self._near[name] = connect(str(self.file.database_path), apsw.SQLITE_OPEN_READONLY)
         return self._near[name]
 
     def far(self, name: str = "idle") -> str:
         """The name of a reader of the other process."""
         if name not in self._far:
-            self.process.ask("open", name, self.file.database)
+            self.process.ask("open", name, self.file.database_path)
             self._far.append(name)
         return name
 
     def check(self, *, whole: bool = False) -> None:
         """Readers here and there see what is published and nothing else."""
-        expected = self.primary.state(self.file.published)
+        expected = self.primary.state(self.file.published_position)
         assert state_of(self.near()) == expected
         assert self.process.ask("state", self.far()) == expected
         if whole:
@@ -255,5 +257,5 @@ class Copy:
             connection.close()
         self._near, self._far = {}, []
         self.file.close()
-        self.directory.release()
+        self.directory.unlock()
         self.is_open = False

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import msgspec
 from tests.unit.virtual_loop import now
 
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Error, NoReply, Unreachable
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import (
@@ -23,7 +23,7 @@ from raylite.policies.query import (
     Statement,
     StatementMeta,
     Value,
-    to_failure,
+    error_to_failure,
 )
 from raylite.policies.routing import Candidate
 from raylite.policies.status import Restored, TimeSpan, Verified
@@ -130,16 +130,16 @@ class World:
 
     # Transport
 
-    def start(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
-        return asyncio.get_running_loop().create_task(self.ask(actor, query, query.seconds))
+    def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
+        return asyncio.get_running_loop().create_task(self.send_query(actor, query, query.seconds))
 
-    def ask_blocking(self, actor: str, query: Query, seconds: float) -> None:
+    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> None:
         """The event loop asks."""
 
     def cancel(self, actors: Sequence[str], number: int) -> None:
         self.ended.append((*actors, number))
 
-    async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
+    async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         assert query.seconds == seconds
         self.asked.append((actor, query, now()))
         self.under_way += 1
@@ -179,18 +179,20 @@ class World:
             rows, mark(self.sequence), by, "enam" if by == PRIMARY else "weur", by == PRIMARY, wrote
         )
 
-    async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
+    async def send_transfer_request(
+        self, actor: str, request: TransferRequest, seconds: float
+    ) -> TransferReply | None:
         raise Unreachable(actor, "it has no files")
 
     # Directory
 
-    def known(self, name: str) -> Route | None:
+    def cached_route(self, name: str) -> Route | None:
         if self.route_delay or self.route_error is not None:
             return None
         self.routed += 1
         return self._route()
 
-    async def route(self, name: str) -> Route:
+    async def get_route(self, name: str) -> Route:
         self.routed += 1
         await asyncio.sleep(self.route_delay)
         if self.route_error is not None:
@@ -205,16 +207,16 @@ class World:
         ]
         return Route.from_candidates(self.database_id, self.primary, copies, self.policy, "weur")
 
-    async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
+    async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def responded(self, name: str) -> None:
+    def on_database_responded(self, name: str) -> None:
         """Lookups have no budget here."""
 
-    def open_replica(self, name: str, route: Route) -> None:
+    def request_on_demand_replica(self, name: str, route: Route) -> None:
         """No replica starts on demand here."""
 
-    async def missed(self, name: str) -> None:
+    async def report_unresponsive_primary(self, name: str) -> None:
         self.reported.append(now())
 
 
@@ -235,12 +237,12 @@ def meta(*, changes: int, changed_db: bool) -> StatementMeta:
 
 def mark(sequence: int) -> str:
     """A bookmark of the database's history."""
-    return str(msgspec.structs.replace(origin(DATABASE), epoch=1, sequence=sequence))
+    return str(msgspec.structs.replace(initial_bookmark(DATABASE), epoch=1, sequence=sequence))
 
 
 def failed(error: Error, sequence: int | None = None) -> Failure:
     """An error as an actor answers it."""
-    return to_failure(error, "" if sequence is None else mark(sequence))
+    return error_to_failure(error, "" if sequence is None else mark(sequence))
 
 
 def query(*sql: str, primary: bool = False, seconds: float = 30.0) -> Query:

@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.unit.virtual_loop import run
 
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.routing.routing import Routing
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import DatabaseNotFound, Unreachable
@@ -33,7 +33,15 @@ def database(
     hosts = {f"primary:{name}": host, f"replica:{name}:weur": replica or ""}
     regions = (*on_demand, *(() if replica is None else ("weur",)))
     return DatabaseEntry(
-        f"id-{name}", name, Members(()), "enam", regions, "auto", 0, hosts=hosts, on_demand=on_demand
+        f"id-{name}",
+        name,
+        Members(()),
+        "enam",
+        regions,
+        "auto",
+        0,
+        hosts_by_actor=hosts,
+        on_demand_regions=on_demand,
     )
 
 
@@ -47,15 +55,17 @@ class World:
         self.calls = Counter[str]()
         self.routes_sent, self.version, self.kept, self.lose_response = 0, 0, b"", False
         self._told: dict[str, dict[str, str]] = {}
-        self.peers = Peers(self.call_process)
+        self.peers = PeerActorClient(self.call_process)
         self.routing = Routing(self)
         self.runtime = Runtime(Settings("system", "", b"", Regions()), peers=self.peers)
-        self.caller = self.runtime.caller("weur")
+        self.caller = self.runtime.transport_for_region("weur")
 
     async def publish(self, *entries: DatabaseEntry, gone: tuple[str, ...] = ()) -> None:
         self.version += 1
         routes = {one.name: one.route for one in entries}
-        await self.routing.publish(RoutingTable(self.version, routes, since=self.version - 1, gone=gone))
+        await self.routing.publish(
+            RoutingTable(self.version, routes, base_version=self.version - 1, removed_databases=gone)
+        )
 
     async def add(self, *entries: DatabaseEntry) -> None:
         for one in entries:
@@ -65,19 +75,19 @@ class World:
 
     async def query(self, name: str, sql: str = "INSERT INTO t VALUES (1)", *, primary: bool = False) -> None:
         query = Query(f"id-{name}", Mode.RUN, (Statement(sql),), "", 30.0, primary=primary)
-        await Router(name, "weur", self, self.caller).ask(query)
+        await Router(name, "weur", self, self.caller).run_query(query)
 
     async def nearest(self, name: str) -> str:
-        return (await self.caller.route(name)).nearest[0]
+        return (await self.caller.get_route(name)).actors_nearest_first[0]
 
     # Transport
 
-    def start(self, actor: str, query: Query) -> None:
+    def send_if_connected(self, actor: str, query: Query) -> None:
         return None
 
-    async def ask(self, actor: str, query: Query, seconds: float) -> Answer:
+    async def send_query(self, actor: str, query: Query, seconds: float) -> Answer:
         name, host = actor.split(":")[1], self.peers.host_of(actor)
-        if name in self.asleep or host in self.down or host != self.catalogue[name].hosts[actor]:
+        if name in self.asleep or host in self.down or host != self.catalogue[name].hosts_by_actor[actor]:
             raise Unreachable(actor, "refused")
         return Answer([], "", actor, "enam", True, False)
 
@@ -109,15 +119,15 @@ class World:
         return None
 
     def _bookmarks(self, host: str, version: int) -> GuestBookmarks:
-        hosts = (pair for one in self.catalogue.values() for pair in one.hosts.items())
+        hosts = (pair for one in self.catalogue.values() for pair in one.hosts_by_actor.items())
         now = {actor: self.positions.get(actor, "") for actor, where in hosts if where == host}
         before, self._told[host] = self._told.get(host, {}) if version else {}, now
         return GuestBookmarks("source", version + 1, {k: v for k, v in now.items() if before.get(k) != v})
 
-    async def store_policy(self, policy: bytes) -> None:
+    async def store_routing_policy(self, policy: bytes) -> None:
         self.kept = policy
 
-    async def load_policy(self) -> bytes:
+    async def load_routing_policy(self) -> bytes:
         return self.kept
 
     def crash(self, error: BaseException) -> None:

@@ -9,12 +9,12 @@ import uvloop
 
 from raylite.actors.core.messages import Append
 from raylite.actors.stream.handshake import Identity, derive_key
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 
 KEY = derive_key(b"token", "system")
 DIALLER = Identity("primary:shop", "weur", KEY)
 LISTENER = Identity("follower:1", "enam", KEY)
-PLACE = origin("db")
+PLACE = initial_bookmark("db")
 Body = Callable[[], Coroutine[None, None, None]]
 Run = Callable[[Body], None]
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {

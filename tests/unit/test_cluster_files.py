@@ -14,12 +14,12 @@ from raylite.policies.placement.followers import (
     choose_followers,
     place_followers,
     region_of,
-    tolerated_losses,
-    tolerated_nodes,
+    tolerated_domain_losses,
+    tolerated_node_losses,
 )
-from raylite.policies.placement.storage_nodes import nodes_to_take
+from raylite.policies.placement.storage_nodes import nodes_for_new_followers
 from raylite.policies.regions import Regions
-from raylite.policies.system import STORAGE_LABEL, Node
+from raylite.policies.system import STORAGE_NODE_LABEL, Node
 
 ROOT = Path(__file__).parents[2]
 REGION_LABEL = "ray.io/availability-region"
@@ -37,12 +37,12 @@ def kubernetes(kind):
 def storage_nodes(node_types):
     """Return the nodes that raylite takes when every group has its largest size."""
     nodes = [
-        Node(f"{name}/{number}", one["labels"][REGION_LABEL], storage={"true": True}.get(label))
+        Node(f"{name}/{number}", one["labels"][REGION_LABEL], storage_label={"true": True}.get(label))
         for name, one in node_types.items()
-        for label in [one["labels"].get(STORAGE_LABEL)]
+        for label in [one["labels"].get(STORAGE_NODE_LABEL)]
         for number in range(one.get("max_workers") or 1)
     ]
-    return nodes_to_take(nodes, ())
+    return nodes_for_new_followers(nodes, ())
 
 
 def tolerated(nodes):
@@ -52,7 +52,7 @@ def tolerated(nodes):
         choose_followers(f"database-{n}", sites.values(), nodes[0].region, Regions()) for n in range(100)
     ]
     spreads = [[sites[follower] for follower in one] for one in chosen]
-    return {(tolerated_nodes(spread), tolerated_losses(spread, region_of)) for spread in spreads}
+    return {(tolerated_node_losses(spread), tolerated_domain_losses(spread, region_of)) for spread in spreads}
 
 
 @pytest.mark.parametrize("name", ["cluster.yaml", "examples/own_machines.yaml"])

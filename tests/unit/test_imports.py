@@ -53,7 +53,7 @@ import pathlib
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.router import backends
 backends.close_dead_replicas()
-assert backends.find_replica(pathlib.Path({str(tmp_path / "replica-weur")!r}), DEFAULT_CONFIG) is None
+assert backends.open_local_replica(pathlib.Path({str(tmp_path / "replica-weur")!r}), DEFAULT_CONFIG) is None
 """
     assert modules_after(program) & ENGINE == set()
     (tmp_path / "replica-weur").mkdir()

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from raylite.actors.features.calls.group import CallGroup
 from raylite.actors.features.calls.pool import FunctionProcess
 from raylite.actors.features.calls.run import CallContext
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.jobs import JobGroup, RequeueCallback, WriteJob
 from raylite.actors.writer.queries import QueryJob
@@ -17,17 +17,17 @@ from raylite.policies.features.calls import PYTHON_VERSION, Call, CallFailure, C
 from raylite.policies.query import Dialect, Failure, Mode, Query, Statement
 
 
-class PrimaryCalls:
+class CallJobFactory:
     """Creates the write jobs for a primary's `Database.call` requests. All methods belong to the event loop."""
 
     def __init__(self, context: CallContext) -> None:
-        self.context = context
+        self.call_context = context
         self._on_process_available: RequeueCallback | None = None
 
     def create_job(self, call: Query, arrived: float, seconds: float) -> WriteJob:
         """Return the job for a call, or raise if this primary must not run the function."""
         assert isinstance(call, Call), "the primary registers this factory for calls"
-        error = _reason_to_refuse_call(call, self.context.config)
+        error = _reason_to_refuse_call(call, self.call_context.config)
         if error is None:
             return CallJob(self, call, arrived, seconds)
         if not call.repeated or call.only_reads:
@@ -42,40 +42,44 @@ class PrimaryCalls:
     def take_process(self, wake: RequeueCallback) -> FunctionProcess | None:
         """Return a free process to run functions in. If there is none, return None and call `wake` later."""
         self._on_process_available = wake
-        return self.context.pool.take(wake)
+        return self.call_context.process_pool.try_acquire(wake)
 
     def stop(self) -> None:
         """Stop waiting for a function process, and give back to the pool any that was reserved for this database."""
         if self._on_process_available is not None:
-            self.context.pool.cancel_wait(self._on_process_available)
+            self.call_context.process_pool.cancel_wait(self._on_process_available)
 
 
 class CallJob(WriteJob):
     """A function call in the writer's queue. Other writes may pass it until a process is free to run it."""
 
-    __slots__ = ("_calls",)
+    __slots__ = ("_job_factory",)
 
     group_kind = "calls"
-    needs_group = True
+    must_run_in_group = True
 
-    def __init__(self, calls: PrimaryCalls, call: Call, arrived: float, seconds: float) -> None:
+    def __init__(self, calls: CallJobFactory, call: Call, arrived: float, seconds: float) -> None:
         # A retry runs alone, so that two attempts at one call are never in the same group.
         super().__init__(call, arrived, seconds, may_group=not call.repeated)
-        self._calls = calls
+        self._job_factory = calls
 
     def create_group(
         self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
     ) -> JobGroup | None:
         """Return the group that runs the calls, or None if no process is free."""
-        process = self._calls.take_process(wake)
-        return None if process is None else CallGroup(jobs, self._calls.context, file, process, refusal)
+        process = self._job_factory.take_process(wake)
+        return (
+            None
+            if process is None
+            else CallGroup(jobs, self._job_factory.call_context, file, process, refusal)
+        )
 
     def describe_wait_timeout(self) -> str:
         """Return the error text for a call that timed out while it waited for a process to run its function."""
-        database = self._calls.context.database
+        database = self._job_factory.call_context.database
         return f"the call on database {database!r} timed out waiting for a process to run its function"
 
-    def add_failure_details(self, failure: Failure, execution: Execution) -> Failure:
+    def add_failure_details(self, failure: Failure, execution: ExecutionResult) -> Failure:
         """Add the function's exception and output to the failure."""
         if not execution.results:
             return failure
@@ -90,13 +94,13 @@ def _reason_to_refuse_call(call: Call, config: Config) -> Error | None:
     is_write = call.mode is Mode.RUN and not (call.only_reads or call.expect_read or call.transaction)
     if not is_write or call.dialect is not Dialect.RAYLITE or len(call.statements) != 1:
         return NotAllowed("running a function for this kind of client", "Use `call` of the Python API.")
-    if call.python != PYTHON_VERSION:
+    if call.python_version != PYTHON_VERSION:
         advice = (
             f"Call the function from {PYTHON_VERSION}, or use `run_transaction`. The function was not run."
         )
         return UnsupportedVersion(
-            f"the function {call.function}",
-            f"bytecode for {call.python}",
+            f"the function {call.function_name}",
+            f"bytecode for {call.python_version}",
             f"the primary's node runs {PYTHON_VERSION}",
             advice,
         )

@@ -8,17 +8,17 @@ from collections.abc import Callable
 from typing import Final
 
 from raylite.actors.features.calls import process
-from raylite.actors.features.calls.process import Child, describe_exit
+from raylite.actors.features.calls.process import ChildProcessHandle, describe_exit
 from raylite.actors.features.calls.protocol import FROM_PROCESS_CODEC
 from raylite.actors.platform import machine
-from raylite.actors.platform.child import POLL_SECONDS, MessageChannel
-from raylite.actors.platform.machine import boottime, describe_cause
+from raylite.actors.platform.child import PIPE_POLL_SECONDS, MessageChannel
+from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.features.calls import Call
 
-BorrowerCallback = Callable[[Error | None], None]
+ProcessAvailableCallback = Callable[[Error | None], None]
 """The callback of a database that waits for a function process.
 
 It receives None when a process is free, or the error if a process could not be started.
@@ -32,23 +32,23 @@ class FunctionProcess:
 
     Attributes:
         is_closed: Whether the process was killed.
-        started: A call that the process has started by itself, and that no `CallRun` serves yet.
+        prestarted_call: A call that the process has started by itself, and that no `CallRun` serves yet.
         resident_bytes: Its memory at the time `memory_measured_at`.
     """
 
-    def __init__(self, child: Child) -> None:
-        self.child, self.channel = child, MessageChannel(child, FROM_PROCESS_CODEC)
+    def __init__(self, child: ChildProcessHandle) -> None:
+        self.os_process, self.channel = child, MessageChannel(child, FROM_PROCESS_CODEC)
         self.is_closed = False
-        self.started: Call | None = None
+        self.prestarted_call: Call | None = None
         self.resident_bytes, self.memory_measured_at = 0, 0.0
 
     def close(self) -> int | None:
         """Kill the process, and return its `Popen.returncode`."""
         self.is_closed = True
-        return self.child.kill()
+        return self.os_process.kill()
 
 
-class FunctionPool:
+class FunctionProcessPool:
     """Starts up to `size` processes on demand, and lends each to one database at a time.
 
     A database takes a process only when its writer is free, and databases that wait take turns. All methods belong to
@@ -56,16 +56,18 @@ class FunctionPool:
     """
 
     def __init__(self, config: Config, size: int) -> None:
-        self._config, self._size = config, size
+        self._config, self._max_processes = config, size
         self._loop = asyncio.get_running_loop()
         self._idle_processes: list[tuple[FunctionProcess, float]] = []
-        self._waiting: dict[BorrowerCallback, None] = {}
-        self._reserved_processes: dict[BorrowerCallback, tuple[FunctionProcess, asyncio.TimerHandle]] = {}
-        self._process_count = self._starting_count = 0
+        self._waiting_borrowers: dict[ProcessAvailableCallback, None] = {}
+        self._reserved_processes: dict[
+            ProcessAvailableCallback, tuple[FunctionProcess, asyncio.TimerHandle]
+        ] = {}
+        self._process_count = self._starting_process_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
 
-    def take(self, borrower: BorrowerCallback) -> FunctionProcess | None:
+    def try_acquire(self, borrower: ProcessAvailableCallback) -> FunctionProcess | None:
         """Borrow a process, which the caller must `release`. If none is free, return None and call `borrower` later."""
         if borrower in self._reserved_processes:
             offered, timer = self._reserved_processes.pop(borrower)
@@ -73,25 +75,25 @@ class FunctionPool:
             return offered
         while self._idle_processes:
             idle, _ = self._idle_processes.pop()
-            if idle.child.is_alive():
+            if idle.os_process.is_alive():
                 return idle
-            self._discard(idle)
-        self._waiting[borrower] = None
-        self._start_if_needed()
+            self._discard_process(idle)
+        self._waiting_borrowers[borrower] = None
+        self._start_process_if_needed()
         return None
 
     def release(self, used: FunctionProcess) -> None:
         """Return a borrowed process to the pool, and reserve it for the next waiting database, if any."""
         if used.is_closed or self._is_stopped:
-            self._discard(used)
-            self._start_if_needed()
-        elif self._waiting:
-            borrower = next(iter(self._waiting))
-            del self._waiting[borrower]
+            self._discard_process(used)
+            self._start_process_if_needed()
+        elif self._waiting_borrowers:
+            borrower = next(iter(self._waiting_borrowers))
+            del self._waiting_borrowers[borrower]
             # The borrower's writer may be busy, or held by a transaction for much longer.
             self._reserved_processes[borrower] = (
                 used,
-                self._loop.call_later(limits.SLOW_SECONDS, self.cancel_wait, borrower),
+                self._loop.call_later(limits.SLOW_QUERY_THRESHOLD_SECONDS, self.cancel_wait, borrower),
             )
             self._loop.call_soon(borrower, None)
         else:
@@ -99,9 +101,9 @@ class FunctionPool:
             if self._idle_timer is None:
                 self._idle_timer = self._loop.call_later(limits.CALL_IDLE_SECONDS, self._end_idle_processes)
 
-    def cancel_wait(self, borrower: BorrowerCallback) -> None:
+    def cancel_wait(self, borrower: ProcessAvailableCallback) -> None:
         """Remove the borrower from the wait queue, and release any process that was reserved for it."""
-        self._waiting.pop(borrower, None)
+        self._waiting_borrowers.pop(borrower, None)
         if borrower in self._reserved_processes:
             offered, timer = self._reserved_processes.pop(borrower)
             timer.cancel()
@@ -110,18 +112,18 @@ class FunctionPool:
     async def stop(self) -> None:
         """End all processes. One that is in use ends when it is released. Safe to repeat."""
         self._is_stopped = True
-        self._waiting.clear()
+        self._waiting_borrowers.clear()
         for borrower in [*self._reserved_processes]:
             self.cancel_wait(borrower)
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         while self._idle_processes:
-            self._discard(self._idle_processes.pop()[0])
+            self._discard_process(self._idle_processes.pop()[0])
         deadline = boottime() + limits.STUCK_SECONDS
-        while self._starting_count and boottime() < deadline:  # noqa: ASYNC110 - only while a process starts
-            await asyncio.sleep(POLL_SECONDS)
+        while self._starting_process_count and boottime() < deadline:  # noqa: ASYNC110 - only while a process starts
+            await asyncio.sleep(PIPE_POLL_SECONDS)
 
-    def _discard(self, ended: FunctionProcess) -> None:
+    def _discard_process(self, ended: FunctionProcess) -> None:
         ended.close()
         self._process_count -= 1
 
@@ -129,44 +131,47 @@ class FunctionPool:
         self._idle_timer, now = None, boottime()
         while (
             self._idle_processes
-            and self._idle_processes[0][1] + limits.CALL_IDLE_SECONDS <= now + POLL_SECONDS
+            and self._idle_processes[0][1] + limits.CALL_IDLE_SECONDS <= now + PIPE_POLL_SECONDS
         ):
-            self._discard(self._idle_processes.pop(0)[0])
+            self._discard_process(self._idle_processes.pop(0)[0])
         if self._idle_processes:
             seconds = self._idle_processes[0][1] + limits.CALL_IDLE_SECONDS - now
             self._idle_timer = self._loop.call_later(seconds, self._end_idle_processes)
 
-    def _start_if_needed(self) -> None:
+    def _start_process_if_needed(self) -> None:
         if (
             self._is_stopped
-            or self._starting_count >= len(self._waiting)
-            or self._process_count >= self._size
+            or self._starting_process_count >= len(self._waiting_borrowers)
+            or self._process_count >= self._max_processes
         ):
             return
         self._process_count += 1
-        self._starting_count += 1
+        self._starting_process_count += 1
         try:
-            machine.here.thread(self._start, "function process")
+            machine.current_machine.start_thread(self._start_process, "function process")
         except RuntimeError as error:
             self._loop.call_soon(
-                self._started, Unreachable(_PROCESS_DESCRIPTION, f"it could not be started: {error}")
+                self._on_start_finished,
+                Unreachable(_PROCESS_DESCRIPTION, f"it could not be started: {error}"),
             )
 
-    def _start(self) -> None:
+    def _start_process(self) -> None:
         """Start a process and wait until it is ready. This runs on its own thread."""
         outcome: FunctionProcess | Error
         try:
             outcome = self._wait_until_ready(FunctionProcess(process.start(self._config)))
         except OSError as error:
-            outcome = Unreachable(_PROCESS_DESCRIPTION, f"it could not be started: {describe_cause(error)}")
+            outcome = Unreachable(
+                _PROCESS_DESCRIPTION, f"it could not be started: {describe_exception(error)}"
+            )
         try:
-            self._loop.call_soon_threadsafe(self._started, outcome)
+            self._loop.call_soon_threadsafe(self._on_start_finished, outcome)
         except RuntimeError:  # the loop is closed
             if isinstance(outcome, FunctionProcess):
                 outcome.close()
 
     def _wait_until_ready(self, new: FunctionProcess) -> FunctionProcess | Error:
-        deadline = boottime() + limits.START_SECONDS
+        deadline = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
 
         def check() -> None:
             if self._is_stopped or boottime() > deadline:
@@ -180,13 +185,13 @@ class FunctionPool:
             _PROCESS_DESCRIPTION, reason, "See the primary's log in Ray for the process's output."
         )
 
-    def _started(self, outcome: FunctionProcess | Error) -> None:
-        self._starting_count -= 1
+    def _on_start_finished(self, outcome: FunctionProcess | Error) -> None:
+        self._starting_process_count -= 1
         if isinstance(outcome, FunctionProcess):
             self.release(outcome)
             return
         self._process_count -= 1
         if not self._process_count:  # otherwise the waiting borrowers get one of the others
-            waiting, self._waiting = self._waiting, {}
+            waiting, self._waiting_borrowers = self._waiting_borrowers, {}
             for borrower in waiting:
                 borrower(outcome)

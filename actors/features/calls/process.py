@@ -9,12 +9,12 @@ from typing import Final, Protocol
 
 from raylite.actors.platform.child import ChildProcess, Pipe
 from raylite.policies.config import Config
-from raylite.policies.features.calls import FUNCTION_PROCESS_VARIABLE
+from raylite.policies.features.calls import FUNCTION_PROCESS_ENV_VAR
 
 _CHILD_MODULE: Final = "raylite.router.function_process.child"
 
 
-class Child(Pipe, Protocol):
+class ChildProcessHandle(Pipe, Protocol):
     """A process that runs functions, and the primary's end of its pipe."""
 
     def is_alive(self) -> bool:
@@ -30,13 +30,13 @@ class Child(Pipe, Protocol):
         ...
 
 
-def _start_process(config: Config) -> Child:
+def _start_process(config: Config) -> ChildProcessHandle:
     # NumPy would otherwise start a thread and reserve a buffer for each core.
-    environment = {"OPENBLAS_NUM_THREADS": "1", **os.environ, FUNCTION_PROCESS_VARIABLE: "1"}
+    environment = {"OPENBLAS_NUM_THREADS": "1", **os.environ, FUNCTION_PROCESS_ENV_VAR: "1"}
     return ChildProcess(_CHILD_MODULE, config, runs_user_code=True, environment=environment)
 
 
-start: Callable[[Config], Child] = _start_process
+start: Callable[[Config], ChildProcessHandle] = _start_process
 """The function that starts a child process for users' functions, or raises `OSError`. The simulator replaces it."""
 
 

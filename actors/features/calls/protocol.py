@@ -4,7 +4,7 @@ The process sends `Ready` once. For each `Invoke` it then sends any number of `S
 The primary responds to a `Step` with an `Answer` or a `Failure`. Pickles are opaque bytes to the primary.
 
 An `Invoke` that arrives just before an `Answer` offers the next call. The process starts that call without a further
-message if `Finished.continues` says so, which saves one round trip for each call of a group.
+message if `Finished.starts_next_call` says so, which saves one round trip for each call of a group.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ class Invoke(msgspec.Struct, frozen=True, array_like=True, tag=True):
     database: str
     database_id: str
     code: bytes
-    digest: bytes
+    code_digest: bytes
     arguments: bytes
-    recalls: tuple[int, int]
+    session_counters: tuple[int, int]
     seconds: float
 
 
@@ -43,10 +43,10 @@ class Step(msgspec.Struct, frozen=True, array_like=True, tag=True):
     See `Query` for the fields.
     """
 
-    mode: Mode
+    query_mode: Mode
     statements: tuple[Statement, ...]
     seconds: float
-    recalls: tuple[int, int]
+    session_counters: tuple[int, int]
 
 
 class Printed(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -60,22 +60,22 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The process's message that the function has returned or raised.
 
     Attributes:
-        pickled: The pickled return value or exception. See `CallOutput`.
-        commits: Whether its writes are to be kept.
-        recalls: The session's `last_insert_rowid()` and `changes()` after the function.
+        pickled_result: The pickled return value or exception. See `CallOutput`.
+        keeps_writes: Whether its writes are to be kept.
+        session_counters: The session's `last_insert_rowid()` and `changes()` after the function.
         failure: The reason, traceback and advice of a `FunctionError`, or None if the function returned.
         is_out_of_memory: Whether the failure was a `MemoryError`.
-        is_last: Whether the process must not run another function, because this one left a thread behind.
-        continues: Whether the process starts the call that was offered to it.
+        must_retire_process: Whether the process must not run another function, because this one left a thread behind.
+        starts_next_call: Whether the process starts the call that was offered to it.
     """
 
-    pickled: bytes
-    commits: bool
-    recalls: tuple[int, int]
+    pickled_result: bytes
+    keeps_writes: bool
+    session_counters: tuple[int, int]
     failure: tuple[str, str, str] | None = None
     is_out_of_memory: bool = False
-    is_last: bool = False
-    continues: bool = False
+    must_retire_process: bool = False
+    starts_next_call: bool = False
 
 
 MessageToProcess = Invoke | Answer | Failure
@@ -84,8 +84,8 @@ MessageFromProcess = Ready | Step | Printed | Finished
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _MESSAGE_DESCRIPTION: Final = "a function's query or result"
 TO_PROCESS_CODEC: Final[MessageCodec[MessageToProcess]] = MessageCodec(
-    _ENCODER, msgspec.msgpack.Decoder(MessageToProcess), limits.FRAME_BYTES, _MESSAGE_DESCRIPTION
+    _ENCODER, msgspec.msgpack.Decoder(MessageToProcess), limits.MAX_FRAME_BYTES, _MESSAGE_DESCRIPTION
 )
 FROM_PROCESS_CODEC: Final[MessageCodec[MessageFromProcess]] = MessageCodec(
-    _ENCODER, msgspec.msgpack.Decoder(MessageFromProcess), limits.FRAME_BYTES, _MESSAGE_DESCRIPTION
+    _ENCODER, msgspec.msgpack.Decoder(MessageFromProcess), limits.MAX_FRAME_BYTES, _MESSAGE_DESCRIPTION
 )

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.query import Query
@@ -28,25 +28,25 @@ class QueryRecording:
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes, self.size_bytes = limit_bytes, 0
-        self._steps: list[tuple[bytes, bytes]] | None = [] if limit_bytes > 0 else None
+        self._queries_and_outcomes: list[tuple[bytes, bytes]] | None = [] if limit_bytes > 0 else None
 
-    def add(self, query: Query, execution: Execution) -> None:
+    def add(self, query: Query, execution: ExecutionResult) -> None:
         """Record a query together with its results or error."""
-        if self._steps is None:
+        if self._queries_and_outcomes is None:
             return
         encoded, observed = _ENCODER.encode(query), _encode_visible_outcome(execution)
-        self._steps.append((encoded, observed))
+        self._queries_and_outcomes.append((encoded, observed))
         self.size_bytes += len(encoded) + len(observed)
         if self.size_bytes > self._limit_bytes:
-            self._steps = None
+            self._queries_and_outcomes = None
 
     def replay(self, file: PrimaryFile) -> bool:
         """Repeat the queries in the open transaction. Return whether all ran, with the recorded results and errors."""
-        if self._steps is None:
+        if self._queries_and_outcomes is None:
             return False
-        for encoded, observed in self._steps:
+        for encoded, observed in self._queries_and_outcomes:
             query = msgspec.structs.replace(
-                _QUERY_DECODER.decode(encoded), seconds=limits.CALL_GROUP_WAIT_SECONDS
+                _QUERY_DECODER.decode(encoded), seconds=limits.FUNCTION_GROUP_COMMIT_WAIT_SECONDS
             )
             if (
                 _encode_visible_outcome(file.run_transaction_step(query)) != observed
@@ -56,7 +56,7 @@ class QueryRecording:
         return True
 
 
-def _encode_visible_outcome(execution: Execution) -> bytes:
+def _encode_visible_outcome(execution: ExecutionResult) -> bytes:
     """Encode a query's results and error as the user's function sees them, so that a replay can be compared.
 
     1 and 1.0 encode differently.

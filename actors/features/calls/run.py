@@ -8,14 +8,14 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.features.calls.pool import FunctionPool, FunctionProcess
+from raylite.actors.features.calls.pool import FunctionProcess, FunctionProcessPool
 from raylite.actors.features.calls.process import describe_exit
 from raylite.actors.features.calls.protocol import QUICK_FUNCTION_SECONDS, Finished, Invoke, Printed, Step
 from raylite.actors.features.calls.recording import QueryRecording
 from raylite.actors.platform.cancellation import cancelled_queries
-from raylite.actors.platform.child import POLL_SECONDS
+from raylite.actors.platform.child import PIPE_POLL_SECONDS
 from raylite.actors.platform.machine import boottime
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -31,17 +31,17 @@ from raylite.policies.errors import (
     TransactionLost,
 )
 from raylite.policies.features.calls import Call, CallOutput
-from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta, to_failure
+from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta, error_to_failure
 
 CALL_TRANSACTION_ID: Final = b"calls"
 """The id of the interactive transaction in which a group of calls runs."""
 _ALLOWED_QUERY_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY)
 _OUTPUT_TRUNCATED_NOTICE: Final = b"\n[raylite discarded the function's further output]\n"
-_TIME_ADVICE: Final = (
+_TIME_LIMIT_ADVICE: Final = (
     "A function can run until its call times out, and for at most the `transaction_seconds` setting. "
     "Other writes wait meanwhile, so move slow work out of the function."
 )
-_MEMORY_ADVICE: Final = "Process less data in each call, or raise the `function_memory_bytes` setting."
+_MEMORY_LIMIT_ADVICE: Final = "Process less data in each call, or raise the `function_memory_bytes` setting."
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,10 +49,10 @@ class CallContext:
     """The context in which a database's functions run: its name, its primary, its settings and its processes."""
 
     database: str
-    actor: str
+    actor_name: str
     region: str
     config: Config
-    pool: FunctionPool
+    process_pool: FunctionProcessPool
 
 
 class Evicted(Exception):
@@ -85,18 +85,18 @@ class CallRun:
         refusal: Error | None,
         is_interrupted: Callable[[], bool],
     ) -> None:
-        self.call, self._context, self._file, self._process = call, context, file, process
-        self.recording, self._write_refusal, self._is_interrupted = recording, refusal, is_interrupted
+        self.call, self._context, self._primary_file, self._process = call, context, file, process
+        self.query_recording, self._write_refusal, self._is_interrupted = recording, refusal, is_interrupted
         self.keeps_writes = self._has_written = False
         self._session_counters = call.recalls or (0, 0)
         self._printed_output = bytearray(), bytearray()
-        self._started_at = self._ends_at = self._evict_at = 0.0
+        self._started_at = self._times_out_at = self._evict_from_group_at = 0.0
         self._fatal_error: Error | None = None
         self._rollback_error: Error | None = None
-        self._sql_ms = 0.0
-        self._changes = self._rows_read = self._rows_written = 0
+        self._sql_duration_ms = 0.0
+        self._changed_row_count = self._rows_read = self._rows_written = 0
 
-    def run(self, deadline: float, evict_at: float, following: Call | None) -> Execution:
+    def run(self, deadline: float, evict_at: float, following: Call | None) -> ExecutionResult:
         """Run the user's function, and return its result or error, which is valid only if the transaction commits.
 
         Args:
@@ -104,54 +104,62 @@ class CallRun:
             evict_at: When to stop the function, roll back its savepoint and raise `Evicted`.
             following: The next call of the group, which is offered to the process.
         """
-        self._started_at, self._evict_at = boottime(), evict_at
-        self._ends_at = min(deadline, self._started_at + self._context.config.transaction_seconds)
-        engine = self._file.engine
+        self._started_at, self._evict_from_group_at = boottime(), evict_at
+        self._times_out_at = min(deadline, self._started_at + self._context.config.transaction_seconds)
+        engine = self._primary_file.engine
         try:
             engine.begin_subtransaction(self.call)
             try:
-                pickled, error = self._decide_outcome(self._serve_function(following))
+                pickled, error = self._decide_outcome(self._serve_function_queries(following))
             finally:
                 engine.end_subtransaction(keep=self.keeps_writes)
         except Error as raised:
             pickled, error, self.keeps_writes = b"", raised.with_traceback(None), False
         wrote = self.keeps_writes and self._has_written
         meta = StatementMeta(
-            self._sql_ms, self._changes, self._session_counters[0], wrote, engine.cached_size_bytes, self._rows_read,
+            self._sql_duration_ms, self._changed_row_count, self._session_counters[0], wrote,
+            engine.cached_size_bytes, self._rows_read,
             self._rows_written, self._session_counters[1],
         )  # fmt: skip
-        return Execution([CallOutput(pickled, *map(bytes, self._printed_output)).as_rows(meta)], wrote, error)
+        return ExecutionResult(
+            [CallOutput(pickled, *map(bytes, self._printed_output)).as_rows(meta)], wrote, error
+        )
 
-    def _serve_function(self, following: Call | None) -> Finished:
+    def _serve_function_queries(self, following: Call | None) -> Finished:
         """Start the function and serve its queries until it ends."""
         call, channel = self.call, self._process.channel
-        is_started, self._process.started = self._process.started is call, None
+        is_started, self._process.prestarted_call = self._process.prestarted_call is call, None
         offer = () if following is None else (self._build_invoke_message(following, following.seconds),)
         try:
             if not is_started:
                 channel.send(
-                    self._build_invoke_message(call, self._ends_at - self._started_at), check=self._check
+                    self._build_invoke_message(call, self._times_out_at - self._started_at),
+                    check=self._raise_if_must_stop,
                 )
-            while not isinstance(message := channel.receive(self._check), Finished):
-                if isinstance(message, Step) and message.mode in _ALLOWED_QUERY_MODES:
-                    response = self._step(message)
-                    self._check()
-                    channel.send(*offer, response, check=self._check)
+            while not isinstance(message := channel.receive(self._raise_if_must_stop), Finished):
+                if isinstance(message, Step) and message.query_mode in _ALLOWED_QUERY_MODES:
+                    response = self._run_function_query(message)
+                    self._raise_if_must_stop()
+                    channel.send(*offer, response, check=self._raise_if_must_stop)
                     offer = ()
                 elif isinstance(message, Printed):
-                    self._add_output(message)
-                    self._check()
+                    self._append_printed_output(message)
+                    self._raise_if_must_stop()
                 else:
                     raise ValueError(f"unexpected {type(message).__name__}")
-            self._inspect_process(message)
-            self._process.started = following if message.continues else None
+            self._check_process_after_call(message)
+            self._process.prestarted_call = following if message.starts_next_call else None
         except (OSError, EOFError):
             reason = f"did not return, because its process ended with {describe_exit(self._process.close())}"
-            self._check_time(boottime())  # the process ends itself if the primary is paused past the deadline
-            raise FunctionError(call.function, reason) from None
+            self._check_time_limit(
+                boottime()
+            )  # the process ends itself if the primary is paused past the deadline
+            raise FunctionError(call.function_name, reason) from None
         except (ValueError, RecursionError) as error:
             self._process.close()
-            raise FunctionError(call.function, f"corrupted the connection to its process: {error}") from None
+            raise FunctionError(
+                call.function_name, f"corrupted the connection to its process: {error}"
+            ) from None
         except BaseException:
             self._process.close()
             raise
@@ -160,47 +168,54 @@ class CallRun:
     def _build_invoke_message(self, call: Call, seconds: float) -> Invoke:
         recalls = call.recalls or (0, 0)
         return Invoke(
-            self._context.database, call.database, call.code, call.digest, call.arguments, recalls, seconds
+            self._context.database,
+            call.database,
+            call.pickled_function,
+            call.function_digest,
+            call.pickled_arguments,
+            recalls,
+            seconds,
         )
 
-    def _step(self, step: Step) -> Answer | Failure:
+    def _run_function_query(self, step: Step) -> Answer | Failure:
         if self._fatal_error is not None:
-            return to_failure(self._fatal_error)
+            return error_to_failure(self._fatal_error)
         if self._rollback_error is not None:
             reason = f"a statement failed: {self._rollback_error.summary}"
-            return to_failure(TransactionLost(self._context.database, reason))
+            return error_to_failure(TransactionLost(self._context.database, reason))
         call, now = self.call, boottime()
-        seconds = min(self._ends_at - now, self._evict_at - now, step.seconds)
+        seconds = min(self._times_out_at - now, self._evict_from_group_at - now, step.seconds)
         query = Query(
-            call.database, step.mode, step.statements, "", seconds, number=call.number, transaction=CALL_TRANSACTION_ID,
-            step=1, recalls=step.recalls,
+            call.database, step.query_mode, step.statements, "", seconds, number=call.number,
+            transaction=CALL_TRANSACTION_ID,
+            step=1, recalls=step.session_counters,
         )  # fmt: skip
-        execution = self._file.run_transaction_step(query, self._write_refusal)
-        if self._file.engine.in_transaction:
-            self.recording.add(query, execution)
+        execution = self._primary_file.run_transaction_step(query, self._write_refusal)
+        if self._primary_file.engine.in_transaction:
+            self.query_recording.add(query, execution)
         if (error := execution.error) is None:
             self._has_written = self._has_written or execution.wrote
             for rows in execution.results:
-                self._count(rows)
+                self._add_statement_counters(rows)
             return Answer(
-                execution.results, "", self._context.actor, self._context.region, True, execution.wrote
+                execution.results, "", self._context.actor_name, self._context.region, True, execution.wrote
             )
         if isinstance(error, TransactionLost):  # not the function's fault, so the client retries
             self._fatal_error = Interrupted("the function's transaction")
         elif not isinstance(error, Invalid):  # such as a full disk, which the function must not hide
             self._fatal_error = error
-        elif not self._file.engine.in_transaction:
+        elif not self._primary_file.engine.in_transaction:
             self._rollback_error = error
-        return to_failure(error)
+        return error_to_failure(error)
 
-    def _count(self, rows: Rows) -> None:
+    def _add_statement_counters(self, rows: Rows) -> None:
         meta = rows.meta
-        self._sql_ms += meta.duration_ms
-        self._changes += meta.changes
+        self._sql_duration_ms += meta.duration_ms
+        self._changed_row_count += meta.changes
         self._rows_read += meta.rows_read or 0
         self._rows_written += meta.rows_written or 0
 
-    def _add_output(self, printed: Printed) -> None:
+    def _append_printed_output(self, printed: Printed) -> None:
         free_bytes = limits.CALL_OUTPUT_BYTES - sum(map(len, self._printed_output))
         if free_bytes >= 0:
             output = self._printed_output[printed.is_stderr]
@@ -214,60 +229,60 @@ class CallRun:
         """Decide whether the call keeps its writes. Return its pickled result and the function's error, or raise."""
         if self._fatal_error is not None:
             raise self._fatal_error
-        size, limit = len(finished.pickled), self._context.config.result_bytes
+        size, limit = len(finished.pickled_result), self._context.config.result_bytes
         if finished.failure is None and size > limit:
             raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
-        if finished.commits and self._rollback_error is not None:
+        if finished.keeps_writes and self._rollback_error is not None:
             raise self._rollback_error
-        if finished.commits and self._file.engine.violates_foreign_key:
+        if finished.keeps_writes and self._primary_file.engine.violates_foreign_key:
             raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
-        self.keeps_writes, self._session_counters = finished.commits, finished.recalls
+        self.keeps_writes, self._session_counters = finished.keeps_writes, finished.session_counters
         if finished.failure is None:
-            return finished.pickled, None
-        error = FunctionError(self.call.function, *finished.failure)
+            return finished.pickled_result, None
+        error = FunctionError(self.call.function_name, *finished.failure)
         if self.keeps_writes and self._has_written:
             kept = "The function had called `commit`, so its writes were committed."
-            return finished.pickled, PartlyApplied(type(error).__name__, error.summary, kept)
-        return finished.pickled, error
+            return finished.pickled_result, PartlyApplied(type(error).__name__, error.summary, kept)
+        return finished.pickled_result, error
 
     # Limits
 
-    def _check(self) -> None:
+    def _raise_if_must_stop(self) -> None:
         """Raise if the function was interrupted, cancelled or evicted, or has exceeded its time or memory limit."""
         if self._is_interrupted():
             raise Interrupted("the function")
         if self.call.number in cancelled_queries:
-            raise Cancelled(f"the function {self.call.function}")
+            raise Cancelled(f"the function {self.call.function_name}")
         now = boottime()
-        self._check_time(now)
-        if now >= self._evict_at:
+        self._check_time_limit(now)
+        if now >= self._evict_from_group_at:
             raise Evicted
-        if now >= self._process.memory_measured_at + POLL_SECONDS:
-            self._check_memory(now)
+        if now >= self._process.memory_measured_at + PIPE_POLL_SECONDS:
+            self._check_memory_limit(now)
 
-    def _check_time(self, now: float) -> None:
-        if now >= self._ends_at:
-            took, allowed = round(now - self._started_at, 3), round(self._ends_at - self._started_at, 3)
-            what = f"the run time of the function {self.call.function}"
-            raise LimitExceeded(what, took, allowed, "seconds", _TIME_ADVICE)
+    def _check_time_limit(self, now: float) -> None:
+        if now >= self._times_out_at:
+            took, allowed = round(now - self._started_at, 3), round(self._times_out_at - self._started_at, 3)
+            what = f"the run time of the function {self.call.function_name}"
+            raise LimitExceeded(what, took, allowed, "seconds", _TIME_LIMIT_ADVICE)
 
-    def _check_memory(self, now: float) -> None:
+    def _check_memory_limit(self, now: float) -> None:
         process, limit = self._process, self._context.config.function_memory_bytes
-        process.memory_measured_at, process.resident_bytes = now, process.child.resident_bytes()
+        process.memory_measured_at, process.resident_bytes = now, process.os_process.resident_bytes()
         if process.resident_bytes > limit:
-            what = f"the memory of the function {self.call.function}"
-            raise LimitExceeded(what, process.resident_bytes, limit, "bytes", _MEMORY_ADVICE)
+            what = f"the memory of the function {self.call.function_name}"
+            raise LimitExceeded(what, process.resident_bytes, limit, "bytes", _MEMORY_LIMIT_ADVICE)
 
-    def _inspect_process(self, finished: Finished) -> None:
+    def _check_process_after_call(self, finished: Finished) -> None:
         """Check the process's memory after a function has ended.
 
         Kill the process if the function left a thread running or much memory in use.
         """
         limit, now = self._context.config.function_memory_bytes, boottime()
         if finished.is_out_of_memory:
-            what = f"the memory that the function {self.call.function} needs"
-            raise LimitExceeded(what, limit, limit, "bytes or more", _MEMORY_ADVICE)
+            what = f"the memory that the function {self.call.function_name} needs"
+            raise LimitExceeded(what, limit, limit, "bytes or more", _MEMORY_LIMIT_ADVICE)
         if now >= self._started_at + QUICK_FUNCTION_SECONDS:
-            self._check_memory(now)
-        if finished.is_last or self._process.resident_bytes > limit // 2:
+            self._check_memory_limit(now)
+        if finished.must_retire_process or self._process.resident_bytes > limit // 2:
             self._process.close()

@@ -11,15 +11,15 @@ from typing import IO, Final
 
 import msgspec
 
-from raylite.actors.platform.machine import describe_cause
+from raylite.actors.platform.machine import describe_exception
 from raylite.policies import limits
 from raylite.policies.errors import StorageFull
-from raylite.policies.features.feed import ColumnsEntry, FeedEntry, FeedTable
+from raylite.policies.features.feed import FeedEntry, FeedTable, TableHeaderEntry
 
-_ARRAY_HEADER: Final = struct.Struct(">BI")
+_MSGPACK_ARRAY_HEADER: Final = struct.Struct(">BI")
 _MSGPACK_ARRAY_32_MARKER: Final = 0xDD
 """MessagePack's marker of an array with a length of four bytes."""
-_PART_HEADER: Final = struct.Struct(">?I")
+_SPILLED_PART_HEADER: Final = struct.Struct(">?I")
 
 
 class ChangeBuffer:
@@ -32,29 +32,33 @@ class ChangeBuffer:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._current_record, self._entries = bytearray(), 0
-        self._table: FeedTable | None = None
+        self._spill_directory = folder
+        self._current_record, self._record_entry_count = bytearray(), 0
+        self._last_entry_table: FeedTable | None = None
         self._spill_file: IO[bytes] | None = None
 
     def __bool__(self) -> bool:
-        return self._entries > 0
+        return self._record_entry_count > 0
 
     def add(self, entry: FeedEntry, table: FeedTable | None = None) -> None:
-        """Append a change feed entry. `table` is required for a `RowEntry`. Raises `StorageFull`."""
+        """Append a change feed entry. `table` is required for a `RowChangeEntry`. Raises `StorageFull`."""
         encoded, entries = msgspec.msgpack.encode(entry), 1
-        if table is not None and table is not self._table:
-            encoded, entries = msgspec.msgpack.encode(ColumnsEntry(table.name, table.columns)) + encoded, 2
+        if table is not None and table is not self._last_entry_table:
+            encoded, entries = (
+                msgspec.msgpack.encode(TableHeaderEntry(table.name, table.columns)) + encoded,
+                2,
+            )
         if (
-            self._entries
-            and _ARRAY_HEADER.size + len(self._current_record) + len(encoded) > limits.FEED_RECORD_BYTES
+            self._record_entry_count
+            and _MSGPACK_ARRAY_HEADER.size + len(self._current_record) + len(encoded)
+            > limits.FEED_RECORD_BYTES
         ):
-            self._spill()
+            self._spill_record_to_file()
             self.add(entry, table)  # the new record must name the table again
             return
         self._current_record += encoded
-        self._entries += entries
-        self._table = table
+        self._record_entry_count += entries
+        self._last_entry_table = table
 
     def parts(self) -> Iterator[tuple[bytes, bool]]:
         """Yield the buffered records in order, as parts of at most `FEED_RECORD_BYTES`.
@@ -64,10 +68,10 @@ class ChangeBuffer:
         if self._spill_file is not None:
             with self._translate_disk_errors():
                 self._spill_file.seek(0)
-                while header := self._spill_file.read(_PART_HEADER.size):
-                    continues, size = _PART_HEADER.unpack(header)
+                while header := self._spill_file.read(_SPILLED_PART_HEADER.size):
+                    continues, size = _SPILLED_PART_HEADER.unpack(header)
                     yield self._spill_file.read(size), continues
-        if self._entries:
+        if self._record_entry_count:
             yield from self._split_current_record()
 
     def clear(self) -> None:
@@ -80,28 +84,29 @@ class ChangeBuffer:
 
     def _split_current_record(self) -> Iterator[tuple[bytes, bool]]:
         record, step = (
-            _ARRAY_HEADER.pack(_MSGPACK_ARRAY_32_MARKER, self._entries) + self._current_record,
+            _MSGPACK_ARRAY_HEADER.pack(_MSGPACK_ARRAY_32_MARKER, self._record_entry_count)
+            + self._current_record,
             limits.FEED_RECORD_BYTES,
         )
         for start in range(0, len(record), step):
             yield record[start : start + step], start + step < len(record)
 
-    def _spill(self) -> None:
+    def _spill_record_to_file(self) -> None:
         with self._translate_disk_errors():
             if self._spill_file is None:
-                self._spill_file = tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115 - `clear` closes it
+                self._spill_file = tempfile.TemporaryFile(dir=self._spill_directory)  # noqa: SIM115 - `clear` closes it
             for part, continues in self._split_current_record():
-                self._spill_file.write(_PART_HEADER.pack(continues, len(part)))
+                self._spill_file.write(_SPILLED_PART_HEADER.pack(continues, len(part)))
                 self._spill_file.write(part)
         self._start_record()
 
     def _start_record(self) -> None:
-        self._current_record, self._entries, self._table = bytearray(), 0, None
+        self._current_record, self._record_entry_count, self._last_entry_table = bytearray(), 0, None
 
     @contextlib.contextmanager
     def _translate_disk_errors(self) -> Generator[None]:
         try:
             yield
         except OSError as error:
-            reason = f"the change feed cannot buffer the statement's changes: {describe_cause(error)}"
-            raise StorageFull(str(self._folder), reason) from error
+            reason = f"the change feed cannot buffer the statement's changes: {describe_exception(error)}"
+            raise StorageFull(str(self._spill_directory), reason) from error

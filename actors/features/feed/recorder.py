@@ -12,32 +12,32 @@ import apsw
 import msgspec
 
 from raylite.actors.features.feed.buffer import ChangeBuffer
-from raylite.actors.features.feed.rows import RecordedTable
+from raylite.actors.features.feed.rows import PreupdateRowCorrector
 from raylite.actors.features.feed.store import FeedStore
 from raylite.actors.features.feed.tables import FeedTables, TableRename
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.authorizer import SCHEMA_KEYWORDS
-from raylite.actors.sqlite.engine import Engine, Job
-from raylite.actors.sqlite.extension import Extension
+from raylite.actors.sqlite.engine import Engine, TransactionJob
+from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.features.feed import (
     ALTER_FEED_SQL,
-    TRANSACTION_BYTES,
-    Alteration,
+    TRANSACTION_ID_BYTES,
     FeedSettings,
+    FeedSettingsChange,
     FeedTable,
-    RowEntry,
+    RowChangeEntry,
 )
 from raylite.policies.query import Statement
-from raylite.policies.sql.tokens import first_word, quoted
+from raylite.policies.sql.tokens import first_word, quote_identifier
 
 _EMPTY_FEED_SETTINGS: Final = FeedSettings()
 
 
-class ChangeRecorder(Extension):
+class ChangeRecorder(EngineExtension):
     """Collects changes through SQLite's preupdate hook, and appends them to the feed before their transaction commits.
 
     Nothing is pending between queries, so savepoints need no further care. If a write path ever skips `after_write`, a
@@ -49,20 +49,23 @@ class ChangeRecorder(Extension):
     def __init__(self, engine: Engine) -> None:
         self._connection, self._internal_sql, self._deadline = (
             engine.connection,
-            engine.internal,
+            engine.internal_sql,
             engine.deadline,
         )
-        self._store, self._schema = FeedStore(engine.connection, engine.internal), FeedTables(engine.internal)
-        engine.trace.change_counter = self._store
-        engine.commands[ALTER_FEED_SQL] = self._create_alteration_job
+        self._feed_store, self._feed_tables = (
+            FeedStore(engine.connection, engine.internal_sql),
+            FeedTables(engine.internal_sql),
+        )
+        engine.tracer.change_counter = self._feed_store
+        engine.extension_commands[ALTER_FEED_SQL] = self._create_settings_change_job
         self._buffer = ChangeBuffer(Path(engine.path).parent)
-        self._hook_error: Exception | None = None
+        self._preupdate_hook_error: Exception | None = None
         self._transaction_id = b""
-        self._settings = _EMPTY_FEED_SETTINGS
-        self._tables: dict[str, RecordedTable] = {}
-        self._deferred_insert: tuple[RecordedTable, Row, int] | None = None
+        self._feed_settings = _EMPTY_FEED_SETTINGS
+        self._recorded_tables: dict[str, PreupdateRowCorrector] = {}
+        self._insert_to_read_back: tuple[PreupdateRowCorrector, Row, int] | None = None
         self._schema_version: int | None = None
-        self._has_hooks = False
+        self._has_sqlite_hooks = False
 
     def on_open(self) -> None:
         """Make `before_write` read the feed's settings again, because they can change without a schema change."""
@@ -74,81 +77,89 @@ class ChangeRecorder(Extension):
             self.records_writes
             and (version := self._internal_sql.select_integer(SCHEMA_VERSION_SQL)) != self._schema_version
         ):
-            self._apply_settings(self._store.read_settings() or _EMPTY_FEED_SETTINGS, version)
+            self._apply_settings(self._feed_store.read_settings() or _EMPTY_FEED_SETTINGS, version)
 
-    def on_transaction(self) -> None:
+    def on_transaction_start(self) -> None:
         """Give the next changes a new transaction id in the feed, even if they share a commit with earlier ones."""
         self._transaction_id = b""
 
     def after_write(self) -> None:
         """Append the pending changes to the feed."""
-        if self._hook_error is not None:
-            raise self._hook_error
-        if self._deferred_insert is not None:
-            self._record_deferred_insert()
+        if self._preupdate_hook_error is not None:
+            raise self._preupdate_hook_error
+        if self._insert_to_read_back is not None:
+            self._read_back_last_insert()
         if self._buffer:
-            self._transaction_id = self._transaction_id or machine.here.token(TRANSACTION_BYTES)
-            self._store.append(self._transaction_id, self._iter_parts_within_deadline(), self._settings)
+            self._transaction_id = self._transaction_id or machine.current_machine.secure_random_bytes(
+                TRANSACTION_ID_BYTES
+            )
+            self._feed_store.append(
+                self._transaction_id, self._iter_record_parts_within_deadline(), self._feed_settings
+            )
             self._buffer.clear()
 
     def after_rollback(self) -> None:
         """Forget the pending changes, because their statements were rolled back."""
-        self._hook_error = self._deferred_insert = None
+        self._preupdate_hook_error = self._insert_to_read_back = None
         self._buffer.clear()
 
-    def should_watch_statement(self, sql: str) -> bool:
+    def should_wrap_statement(self, sql: str) -> bool:
         """Return whether the feed is on and the statement changes the schema."""
         return self.records_writes and first_word(sql) in SCHEMA_KEYWORDS
 
     @contextlib.contextmanager
-    def around_statement(self, sql: str) -> Generator[None]:
+    def wrap_statement(self, sql: str) -> Generator[None]:
         """Record how a schema statement changes the recorded tables."""
-        self._record_deferred_insert()
-        before = self._schema.table_names() if first_word(sql) == "ALTER" else None
+        self._read_back_last_insert()
+        before = self._feed_tables.table_names() if first_word(sql) == "ALTER" else None
         yield
         rename = None
-        if before is not None and len(gone := before - (after := self._schema.table_names())) == 1:
+        if before is not None and len(gone := before - (after := self._feed_tables.table_names())) == 1:
             rename = TableRename(gone.pop(), (after - before).pop())
-        settings, entries = self._schema.settings_after_schema_change(self._settings, sql.strip(), rename)
-        if settings != self._settings:
-            self._store.write_settings(settings)
+        settings, entries = self._feed_tables.settings_after_schema_change(
+            self._feed_settings, sql.strip(), rename
+        )
+        if settings != self._feed_settings:
+            self._feed_store.write_settings(settings)
         self._apply_settings(settings, self._internal_sql.select_integer(SCHEMA_VERSION_SQL))
         for entry in entries:
             self._buffer.add(entry)
             if entry.old is None and entry.new is not None:
                 self._record_existing_rows(entry.new)
 
-    def _create_alteration_job(self, statement: Statement) -> Job:
+    def _create_settings_change_job(self, statement: Statement) -> TransactionJob:
         try:
-            alteration = msgspec.json.decode(str(*statement.params[:1]), type=Alteration)
+            alteration = msgspec.json.decode(str(*statement.params[:1]), type=FeedSettingsChange)
         except msgspec.DecodeError as error:
             raise ParameterError(f"the settings of the change feed are invalid: {error}") from None
-        return partial(self._alter_feed, alteration)
+        return partial(self._change_feed_settings, alteration)
 
-    def _alter_feed(self, alteration: Alteration) -> None:
+    def _change_feed_settings(self, alteration: FeedSettingsChange) -> None:
         """Change the feed's settings within the open transaction, and trim every row beyond the retention limits."""
         self.on_open()
-        before = self._store.read_settings()
-        settings, gaps = self._schema.settings_after_alteration(before or _EMPTY_FEED_SETTINGS, alteration)
+        before = self._feed_store.read_settings()
+        settings, gaps = self._feed_tables.settings_after_alter_request(
+            before or _EMPTY_FEED_SETTINGS, alteration
+        )
         if (
             settings == (before or _EMPTY_FEED_SETTINGS)
             and alteration.keep_bytes is alteration.keep_seconds is None
         ):
             return
         if before is None:
-            self._store.create()
-        transaction = machine.here.token(TRANSACTION_BYTES)
+            self._feed_store.create_tables()
+        transaction = machine.current_machine.secure_random_bytes(TRANSACTION_ID_BYTES)
         # Trim first, because a database at its size limit has no space for another row.
-        self._store.append(transaction, [], settings, limits.DATABASE_BYTES)
-        self._store.write_settings(settings)
+        self._feed_store.append(transaction, [], settings, limits.DATABASE_BYTES)
+        self._feed_store.write_settings(settings)
         for gap in gaps:
             self._buffer.add(gap)
         # Even an empty row matters. A restore to an earlier state removes it, and so invalidates later snapshots.
         parts = self._buffer.parts() if gaps else [(b"", False)]
-        self._store.append(transaction, parts, settings, limits.DATABASE_BYTES)
+        self._feed_store.append(transaction, parts, settings, limits.DATABASE_BYTES)
         self._buffer.clear()
 
-    def _iter_parts_within_deadline(self) -> Iterator[tuple[bytes, bool]]:
+    def _iter_record_parts_within_deadline(self) -> Iterator[tuple[bytes, bool]]:
         """Yield the buffered parts of change records, and raise if the query times out meanwhile.
 
         SQLite itself checks the timeout only during long statements.
@@ -161,58 +172,65 @@ class ChangeRecorder(Extension):
     def _record_existing_rows(self, table: FeedTable) -> None:
         """Record a table's existing rows as inserts when it joins the feed, after CREATE TABLE AS or a rename."""
         try:
-            for row in self._connection.execute(f"SELECT * FROM {quoted(table.name)}", can_cache=False):
-                self._buffer.add(RowEntry(None, row), table)
+            for row in self._connection.execute(
+                f"SELECT * FROM {quote_identifier(table.name)}", can_cache=False
+            ):
+                self._buffer.add(RowChangeEntry(None, row), table)
         except UnicodeDecodeError:
             raise _invalid_text_error(table) from None
 
     def _apply_settings(self, settings: FeedSettings, schema_version: int) -> None:
         is_on, connection = bool(settings.tables or settings.absent), self._connection
-        if is_on != self._has_hooks:
+        if is_on != self._has_sqlite_hooks:
             connection.preupdate_hook(self._on_row_change if is_on else None)
             connection.set_commit_hook(self._has_pending_changes if is_on else None, id=ChangeRecorder)
-            connection.create_scalar_function("total_changes", self._store.total_changes, 0)
+            connection.create_scalar_function("total_changes", self._feed_store.total_changes, 0)
             # This expires the compiled statements. Without a hook, SQLite compiles DELETE to clear a table at once.
             connection.set_authorizer(connection.authorizer)
-            self._has_hooks = is_on
-        known = {one.table.sql: one for one in self._tables.values()}
-        self._tables = {
-            one.name: known.get(one.sql) or RecordedTable(one, self._internal_sql) for one in settings.tables
+            self._has_sqlite_hooks = is_on
+        known = {one.table.sql: one for one in self._recorded_tables.values()}
+        self._recorded_tables = {
+            one.name: known.get(one.sql) or PreupdateRowCorrector(one, self._internal_sql)
+            for one in settings.tables
         }
-        self._settings, self._schema_version, self.records_writes = settings, schema_version, is_on
+        self._feed_settings, self._schema_version, self.records_writes = settings, schema_version, is_on
 
     def _on_row_change(self, update: apsw.PreUpdate) -> None:
         """Buffer one row change. SQLite's preupdate hook cannot fail its statement, so `after_write` raises errors."""
-        recorded = self._tables.get(update.table_name)
-        if recorded is None or self._hook_error is not None or update.database_name != "main":
+        recorded = self._recorded_tables.get(update.table_name)
+        if recorded is None or self._preupdate_hook_error is not None or update.database_name != "main":
             return
         try:
-            self._record_deferred_insert()
+            self._read_back_last_insert()
             old, new = cast("Row | None", update.old), cast("Row | None", update.new)
             if old is None and new is not None and recorded.may_lack_defaults(new):
-                self._deferred_insert = recorded, new, update.rowid_new
+                self._insert_to_read_back = recorded, new, update.rowid_new
             else:
                 self._buffer.add(
-                    RowEntry(recorded.correct_row(old), recorded.correct_row(new)), recorded.table
+                    RowChangeEntry(recorded.correct_row(old), recorded.correct_row(new)), recorded.table
                 )
         except UnicodeDecodeError:
-            self._hook_error = _invalid_text_error(recorded.table)
+            self._preupdate_hook_error = _invalid_text_error(recorded.table)
         except Exception as error:  # noqa: BLE001 - raised by `after_write`
-            self._hook_error = error
+            self._preupdate_hook_error = error
 
-    def _record_deferred_insert(self) -> None:
+    def _read_back_last_insert(self) -> None:
         """Read back and record the last inserted row, if the preupdate hook may have omitted its column defaults."""
-        if self._deferred_insert is not None:
-            table, row, rowid = self._deferred_insert
-            self._buffer.add(RowEntry(None, table.read_stored_row(row, rowid)), table.table)
-            self._deferred_insert = None
+        if self._insert_to_read_back is not None:
+            table, row, rowid = self._insert_to_read_back
+            self._buffer.add(RowChangeEntry(None, table.read_stored_row(row, rowid)), table.table)
+            self._insert_to_read_back = None
 
     def _has_pending_changes(self) -> bool:
         """Return whether some row changes have not yet been appended to the feed.
 
         This is a commit hook, so True rolls the transaction back.
         """
-        return bool(self._buffer) or self._hook_error is not None or self._deferred_insert is not None
+        return (
+            bool(self._buffer)
+            or self._preupdate_hook_error is not None
+            or self._insert_to_read_back is not None
+        )
 
 
 def _invalid_text_error(table: FeedTable) -> NotAllowed:

@@ -9,12 +9,12 @@ import apsw
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.internal_sql import InternalSql, make_cacheable
 from raylite.policies.features.feed import FeedTable
-from raylite.policies.sql.tokens import quoted
+from raylite.policies.sql.tokens import quote_identifier
 
 _ROWID_NAMES: Final = ("_rowid_", "rowid", "oid")
 
 
-class RecordedTable:
+class PreupdateRowCorrector:
     """Corrects the rows that SQLite's preupdate hook reports for one table.
 
     Create it while the table has exactly the definition that `table` gives.
@@ -29,19 +29,19 @@ class RecordedTable:
 
     def __init__(self, table: FeedTable, internal: InternalSql) -> None:
         self.table, self._internal_sql = table, internal
-        self._real_column_indexes: list[int] = []
-        self._last_default_column = 0
+        self._real_affinity_column_indexes: list[int] = []
+        self._last_column_with_default = 0
         self._key_column_indexes: list[int] = []
         self._select_row_sql = ""
         if "DEFAULT" in table.sql.upper():
-            self._inspect()
+            self._read_column_metadata()
 
     def correct_row(self, row: Row | None) -> Row | None:
         """Return an old or new row from the hook as SQL would read it."""
-        if row is None or not self._real_column_indexes:
+        if row is None or not self._real_affinity_column_indexes:
             return row
         values = list(row)
-        for index in self._real_column_indexes:
+        for index in self._real_affinity_column_indexes:
             if isinstance(value := values[index], int):
                 values[index] = float(value)
         return tuple(values)
@@ -51,32 +51,36 @@ class RecordedTable:
         return (
             inserted[-1] is None
             and bool(self._select_row_sql)
-            and all(value is None for value in inserted[self._last_default_column :])
+            and all(value is None for value in inserted[self._last_column_with_default :])
         )
 
     def read_stored_row(self, inserted: Row, rowid: int) -> Row:
         """Read an inserted row back from the table, with its column defaults. Call this before its next change."""
-        return self._internal_sql.execute_with(
+        return self._internal_sql.execute_with_params(
             self._select_row_sql, *([inserted[index] for index in self._key_column_indexes] or [rowid])
         )[0]
 
-    def _inspect(self) -> None:
+    def _read_column_metadata(self) -> None:
         table, name = self.table, apsw.format_sql_value(self.table.name)
         columns = self._internal_sql.execute(f"PRAGMA main.table_xinfo({name})")
         defaults = [index for index, one in enumerate(columns) if str(one[4] or "NULL").upper() != "NULL"]
         if not defaults:
             return
-        self._last_default_column = defaults[-1]
-        self._real_column_indexes = [index for index in defaults if _has_real_affinity(table.types[index])]
+        self._last_column_with_default = defaults[-1]
+        self._real_affinity_column_indexes = [
+            index for index in defaults if _has_real_affinity(table.types[index])
+        ]
         if self._internal_sql.execute(f"PRAGMA main.table_list({name})")[0][4]:  # WITHOUT ROWID
             key = [one for one in self._internal_sql.execute(f"PRAGMA main.index_xinfo({name})") if one[5]]
             self._key_column_indexes = [table.columns.index(str(one[2])) for one in key]
-            terms = [f"{quoted(str(one[2]))} = ? COLLATE {quoted(str(one[4]))}" for one in key]
+            terms = [
+                f"{quote_identifier(str(one[2]))} = ? COLLATE {quote_identifier(str(one[4]))}" for one in key
+            ]
         else:
             taken = {column.lower() for column in table.columns}
             terms = [f"{one} = ?" for one in _ROWID_NAMES if one not in taken][:1]
         if terms:  # the running statement may be halfway through updating the indexes
-            source = f"{quoted(table.name)} NOT INDEXED"
+            source = f"{quote_identifier(table.name)} NOT INDEXED"
             self._select_row_sql = make_cacheable(f"SELECT * FROM {source} WHERE {' AND '.join(terms)}")
 
 

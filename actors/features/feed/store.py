@@ -19,7 +19,7 @@ from raylite.policies.features.feed import (
     FEED_TABLE_PREFIX,
     ROW_OVERHEAD_BYTES,
     SETTINGS_TABLE,
-    TRANSACTION_BYTES,
+    TRANSACTION_ID_BYTES,
     FeedSettings,
 )
 
@@ -29,18 +29,18 @@ _CREATE_TABLES_SQL: Final = f"""
         position INTEGER PRIMARY KEY, txn BLOB, time_us INTEGER, continues INTEGER, body BLOB
     );
     INSERT INTO {SETTINGS_TABLE} VALUES ('{{}}');
-    INSERT INTO {CHANGES_TABLE} VALUES (0, zeroblob({TRANSACTION_BYTES}), 0, 0, NULL)
+    INSERT INTO {CHANGES_TABLE} VALUES (0, zeroblob({TRANSACTION_ID_BYTES}), 0, 0, NULL)
 """
 _FEED_EXISTS_SQL: Final = f"SELECT 1 FROM sqlite_schema WHERE name = '{SETTINGS_TABLE}'"
 _READ_SETTINGS_SQL: Final = f"SELECT settings FROM {SETTINGS_TABLE}"
 _WRITE_SETTINGS_SQL: Final = f"UPDATE {SETTINGS_TABLE} SET settings = ?"
-_FEED_BOUNDS_SQL: Final = make_cacheable(f"""
+_FEED_POSITION_RANGE_SQL: Final = make_cacheable(f"""
     SELECT anchor, (SELECT max(position) FROM {CHANGES_TABLE}),
         (SELECT time_us FROM {CHANGES_TABLE} WHERE position > anchor ORDER BY position LIMIT 1)
     FROM (SELECT min(position) AS anchor FROM {CHANGES_TABLE})
 """)
 _APPEND_CHANGE_SQL: Final = make_cacheable(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
-_NEXT_ANCHOR_SQL: Final = make_cacheable(f"""
+_LAST_TRIMMABLE_ROW_SQL: Final = make_cacheable(f"""
     SELECT position FROM {CHANGES_TABLE} WHERE length(body) > 0 AND position < coalesce((
         SELECT min(position) FROM {CHANGES_TABLE}
         WHERE body IS NOT NULL AND (
@@ -69,7 +69,7 @@ class FeedStore:
 
     def __init__(self, connection: Connection, internal: InternalSql) -> None:
         self._connection, self._internal_sql = connection, internal
-        self._feed_change_count = self._last_user_change_count = 0
+        self._internal_change_count = self._last_user_change_count = 0
         self._total_changes_after_write = -1
 
     def changes(self) -> int:
@@ -82,7 +82,7 @@ class FeedStore:
 
     def total_changes(self) -> int:
         """Return SQLite's `total_changes()` without the feed's rows."""
-        return self._connection.total_changes() - self._feed_change_count
+        return self._connection.total_changes() - self._internal_change_count
 
     def read_settings(self) -> FeedSettings | None:
         """Return the settings, or None if the database has no feed."""
@@ -92,7 +92,7 @@ class FeedStore:
             str(self._internal_sql.execute(_READ_SETTINGS_SQL)[0][0]), type=FeedSettings
         )
 
-    def create(self) -> None:
+    def create_tables(self) -> None:
         """Create the change feed's settings table and changes table."""
         with self._hide_from_change_counters(), _writable_schema(self._connection):
             self._internal_sql.execute(_CREATE_TABLES_SQL)
@@ -100,14 +100,16 @@ class FeedStore:
     def write_settings(self, settings: FeedSettings) -> None:
         """Replace the change feed's stored settings."""
         with self._hide_from_change_counters():
-            self._internal_sql.execute_with(_WRITE_SETTINGS_SQL, msgspec.json.encode(settings).decode())
+            self._internal_sql.execute_with_params(
+                _WRITE_SETTINGS_SQL, msgspec.json.encode(settings).decode()
+            )
 
     def append(
         self,
         transaction: bytes,
         parts: Iterable[tuple[bytes, bool]],
         settings: FeedSettings,
-        trim_bytes: int = limits.FEED_TRIM_BYTES,
+        trim_bytes: int = limits.FEED_EXTRA_TRIM_BYTES_PER_WRITE,
     ) -> None:
         """Append rows, and trim what has expired. The rows of `transaction` are never trimmed.
 
@@ -119,13 +121,13 @@ class FeedStore:
         """
         now_us = machine.wall_us()
         anchor, start, oldest_us = cast(
-            "tuple[int, int, int | None]", self._internal_sql.execute_with(_FEED_BOUNDS_SQL)[0]
+            "tuple[int, int, int | None]", self._internal_sql.execute_with_params(_FEED_POSITION_RANGE_SQL)[0]
         )
         with self._hide_from_change_counters():
             head = start
             for body, continues in parts:
                 head += ROW_OVERHEAD_BYTES + len(body)
-                self._internal_sql.execute_with(
+                self._internal_sql.execute_with_params(
                     _APPEND_CHANGE_SQL, head, transaction, now_us, continues, body
                 )
             slack_seconds = min(settings.keep_seconds / _TRIM_SLACK_DIVISOR, _MAX_TRIM_SLACK_SECONDS)
@@ -134,22 +136,26 @@ class FeedStore:
             if is_old or head - anchor > settings.keep_bytes:
                 slack_bytes = min(settings.keep_bytes // _TRIM_SLACK_DIVISOR, limits.FEED_RECORD_BYTES)
                 furthest = anchor + head - start + trim_bytes
-                self._trim(transaction, furthest, head - settings.keep_bytes + slack_bytes, expired_us)
+                self._trim_oldest_rows(
+                    transaction, furthest, head - settings.keep_bytes + slack_bytes, expired_us
+                )
 
-    def _trim(self, transaction: bytes, furthest: int, excess: int, expired_us: float) -> None:
+    def _trim_oldest_rows(self, transaction: bytes, furthest: int, excess: int, expired_us: float) -> None:
         """Delete the oldest rows of the feed that start before the position `excess` or have expired.
 
         No row after the position `furthest` is trimmed.
         """
-        for (anchor,) in self._internal_sql.execute_with(
-            _NEXT_ANCHOR_SQL, transaction, furthest, excess, expired_us
+        for (anchor,) in self._internal_sql.execute_with_params(
+            _LAST_TRIMMABLE_ROW_SQL, transaction, furthest, excess, expired_us
         ):
             # A user's table can reference the feed. Its actions and triggers must not run without the authorizer.
             enforced = enforces_foreign_keys(self._connection)
             enforce_foreign_keys(self._connection, False)
             try:
-                self._internal_sql.execute_with(f"DELETE FROM {CHANGES_TABLE} WHERE position < ?", anchor)
-                self._internal_sql.execute_with(
+                self._internal_sql.execute_with_params(
+                    f"DELETE FROM {CHANGES_TABLE} WHERE position < ?", anchor
+                )
+                self._internal_sql.execute_with_params(
                     f"UPDATE {CHANGES_TABLE} SET body = NULL WHERE position = ?", anchor
                 )
             finally:
@@ -167,7 +173,7 @@ class FeedStore:
                 changes,
                 connection.total_changes(),
             )
-            self._feed_change_count += self._total_changes_after_write - total
+            self._internal_change_count += self._total_changes_after_write - total
 
 
 def remove_feed(connection: Connection) -> None:

@@ -12,16 +12,16 @@ from raylite.actors.sqlite.internal_sql import InternalSql
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NotAllowed, ParameterError, StatementError
 from raylite.policies.features.feed import (
-    Alteration,
     FeedSettings,
+    FeedSettingsChange,
     FeedTable,
-    GapEntry,
-    SchemaEntry,
-    fold_table_name,
+    RecordingGapEntry,
+    SchemaChangeEntry,
+    casefold_table_name,
 )
 from raylite.policies.features.vectors import is_vector_index_object
 
-_VIRTUAL_COLUMN: Final = 2
+_VIRTUAL_COLUMN_HIDDEN_CODE: Final = 2
 """The value of `hidden` in `PRAGMA table_xinfo` for a VIRTUAL generated column."""
 _RESERVED_TABLE_PREFIXES: Final = (b"sqlite_", b"_raylite_")
 _TABLE_DEFINITION_SQL: Final = (
@@ -38,8 +38,8 @@ _TABLE_KIND_DESCRIPTIONS: Final = {
 class TableRename(NamedTuple):
     """The names of a table before and after ALTER TABLE."""
 
-    old: str
-    new: str
+    old_name: str
+    new_name: str
 
 
 class FeedTables:
@@ -52,26 +52,28 @@ class FeedTables:
         """Return the names of all tables."""
         return {str(name) for (name,) in self._internal_sql.execute(_TABLE_NAMES_SQL)}
 
-    def settings_after_alteration(
-        self, settings: FeedSettings, alteration: Alteration
-    ) -> tuple[FeedSettings, list[GapEntry]]:
+    def settings_after_alter_request(
+        self, settings: FeedSettings, alteration: FeedSettingsChange
+    ) -> tuple[FeedSettings, list[RecordingGapEntry]]:
         """Return the feed's settings after a request to enable or disable tables, or to change the retention.
 
         Also return a gap entry for each table that is enabled again. Raises `Invalid`.
         """
-        tables = {fold_table_name(one.name): one for one in settings.tables}
-        absent = {fold_table_name(name): name for name in settings.absent}
-        disabled = {fold_table_name(name): name for name in settings.disabled}
+        tables = {casefold_table_name(one.name): one for one in settings.tables}
+        absent = {casefold_table_name(name): name for name in settings.absent}
+        disabled = {casefold_table_name(name): name for name in settings.disabled}
         gaps = []
         for name in alteration.enable:
-            table = tables[fold_table_name(name)] = self._require_table(name)
-            if disabled.pop(fold_table_name(name), None) is not None:
-                gaps.append(GapEntry(table.name))
+            table = tables[casefold_table_name(name)] = self._require_recordable_table(name)
+            if disabled.pop(casefold_table_name(name), None) is not None:
+                gaps.append(RecordingGapEntry(table.name))
         for name in alteration.disable:
-            key = fold_table_name(name)
+            key = casefold_table_name(name)
             if key in tables or key in absent:
                 disabled[key] = tables.pop(key).name if key in tables else absent.pop(key)
-            elif key not in disabled and not self._internal_sql.execute_with(_TABLE_DEFINITION_SQL, name):
+            elif key not in disabled and not self._internal_sql.execute_with_params(
+                _TABLE_DEFINITION_SQL, name
+            ):
                 raise StatementError(f"no such table: {name}")
         if alteration.enable and len(tables) > limits.FEED_TABLES:
             advice = "Enable the change feed for fewer tables."
@@ -87,7 +89,7 @@ class FeedTables:
 
     def settings_after_schema_change(
         self, settings: FeedSettings, sql: str, rename: TableRename | None
-    ) -> tuple[FeedSettings, list[SchemaEntry]]:
+    ) -> tuple[FeedSettings, list[SchemaChangeEntry]]:
         """Return the feed's settings after the schema statement `sql`, and the feed entries that report the change.
 
         The feed follows a renamed table, and also keeps the old name. A migration that rebuilds a table therefore does
@@ -99,28 +101,28 @@ class FeedTables:
         tables: dict[bytes, FeedTable] = {}
         entries, absent = [], [*settings.absent]
         for old in settings.tables:
-            is_renamed = rename is not None and rename.old == old.name
-            new = self._describe_table(rename.new if rename and is_renamed else old.name, old)
+            is_renamed = rename is not None and rename.old_name == old.name
+            new = self._describe_table(rename.new_name if rename and is_renamed else old.name, old)
             if new is None or is_renamed:
                 absent.append(old.name)
             if new is not None:
-                tables[fold_table_name(new.name)] = new
+                tables[casefold_table_name(new.name)] = new
             if new is None or (new.name, new.columns) != (old.name, old.columns):
-                entries.append(SchemaEntry(old, new, sql))
+                entries.append(SchemaChangeEntry(old, new, sql))
         for name in settings.absent:
-            if fold_table_name(name) not in tables and (new := self._describe_table(name)) is not None:
-                tables[fold_table_name(name)] = new
-                entries.append(SchemaEntry(None, new, sql))
+            if casefold_table_name(name) not in tables and (new := self._describe_table(name)) is not None:
+                tables[casefold_table_name(name)] = new
+                entries.append(SchemaChangeEntry(None, new, sql))
         followed = replace(
             settings,
             tables=(*tables.values(),),
-            absent=tuple(name for name in absent if fold_table_name(name) not in tables),
-            disabled=tuple(name for name in settings.disabled if fold_table_name(name) not in tables),
+            absent=tuple(name for name in absent if casefold_table_name(name) not in tables),
+            disabled=tuple(name for name in settings.disabled if casefold_table_name(name) not in tables),
         )
         return followed, entries
 
-    def _require_table(self, name: str) -> FeedTable:
-        if fold_table_name(name).startswith(_RESERVED_TABLE_PREFIXES) or is_vector_index_object(name):
+    def _require_recordable_table(self, name: str) -> FeedTable:
+        if casefold_table_name(name).startswith(_RESERVED_TABLE_PREFIXES) or is_vector_index_object(name):
             raise NotAllowed(
                 f"a change feed of the internal table {name!r}", "Choose one of your own tables."
             )
@@ -135,7 +137,7 @@ class FeedTables:
 
     def _describe_table(self, name: str, known: FeedTable | None = None) -> FeedTable | None:
         """Return the definition of the ordinary table with this name, or None. Reuse `known` if it is still current."""
-        found = self._internal_sql.execute_with(_TABLE_DEFINITION_SQL, name)
+        found = self._internal_sql.execute_with_params(_TABLE_DEFINITION_SQL, name)
         if not found or found[0][1] != "table":
             return None
         name, sql = str(found[0][0]), str(found[0][2])
@@ -145,7 +147,9 @@ class FeedTables:
             return None
         columns = self._internal_sql.execute(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
         for _, column, *_, hidden in columns:
-            if hidden == _VIRTUAL_COLUMN:  # APSW cannot read the rows of such a table in the preupdate hook
+            if (
+                hidden == _VIRTUAL_COLUMN_HIDDEN_CODE
+            ):  # APSW cannot read the rows of such a table in the preupdate hook
                 raise NotAllowed(
                     f"the VIRTUAL generated column {column!r} in the change feed of table {name!r}",
                     "Declare the column as STORED, or leave the table out of the feed with `disable_changes()`.",

@@ -17,21 +17,25 @@ from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSql
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
-from raylite.policies.features.vector_guard import check_statement
-from raylite.policies.sql.tokens import TokenKind, quoted, tokens, unquote_token
+from raylite.policies.features.vector_guard import check_vector_object_access
+from raylite.policies.sql.tokens import TokenKind, quote_identifier, tokens, unquote_token
 
 _INSERT_INTO_SCHEMA_PATTERN: Final = re.compile(
     r"""INSERT\s+INTO\s+["']?sqlite_(?:schema|master)["']?\s*\(""", re.IGNORECASE
 )
-_SCHEMA_ROW_SHAPE: Final = "( type , name , tbl_name , rootpage , sql ) values ( ? , ? , ? , 0 , ? )"
-_MAX_ROW_TOKENS: Final = 32
+_SCHEMA_INSERT_TOKEN_TEMPLATE: Final = (
+    "( type , name , tbl_name , rootpage , sql ) values ( ? , ? , ? , 0 , ? )"
+)
+_MAX_SCHEMA_INSERT_TOKENS: Final = 32
 _CREATE_SQLITE_TABLE_PATTERN: Final = re.compile(
     r"""CREATE\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?["'`\[]?sqlite_(sequence|stat[14])["'`\]]?\s*\(""",
     re.IGNORECASE,
 )
-_MISSING_SEQUENCE_PATTERN: Final = re.compile(r"no such table: (?:main\.)?sqlite_sequence", re.IGNORECASE)
+_MISSING_SQLITE_SEQUENCE_PATTERN: Final = re.compile(
+    r"no such table: (?:main\.)?sqlite_sequence", re.IGNORECASE
+)
 _SCRATCH_TABLE: Final = "_raylite_sequence"
-_CONTENT_ERRORS: Final = (apsw.SQLError, apsw.CorruptError, apsw.ConstraintError)
+_BAD_DUMP_ERRORS: Final = (apsw.SQLError, apsw.CorruptError, apsw.ConstraintError)
 
 
 class DumpSchemaRestorer:
@@ -39,75 +43,75 @@ class DumpSchemaRestorer:
 
     def __init__(self, connection: Connection, internal: InternalSql) -> None:
         self._connection, self._internal_sql = connection, internal
-        self._pending: list[tuple[str, str]] = []
+        self._pending_virtual_tables: list[tuple[str, str]] = []
         self._pending_sql_bytes = 0
-        self._last_declared_table: str | None = None
+        self._last_declared_virtual_table: str | None = None
 
     def intercept_statement(self, word: str, sql: str) -> bool:
         """Handle a dump's statement in place of SQLite, if it restores a virtual table or one of SQLite's own tables.
 
         Return False if SQLite must run it. `word` is its first keyword.
         """
-        if self._last_declared_table is not None:
+        if self._last_declared_virtual_table is not None:
             # Python's iterdump lists a virtual table's rows, although the shadow tables that follow contain them.
             if word == "INSERT" and _first_words(sql, 3) == [
                 "INSERT",
                 "INTO",
-                self._last_declared_table.upper(),
+                self._last_declared_virtual_table.upper(),
             ]:
                 return True
-            self._last_declared_table = None
+            self._last_declared_virtual_table = None
         if word == "INSERT" and (found := _INSERT_INTO_SCHEMA_PATTERN.match(sql)):
             self._declare_virtual_table(sql[found.end() - 1 :])
             return True
         if word == "CREATE" and (found := _CREATE_SQLITE_TABLE_PATTERN.match(sql)):
             if found[1].lower() != "sequence":
-                self._execute_as_user("ANALYZE sqlite_schema")
+                self._execute_with_authorizer("ANALYZE sqlite_schema")
             return True
         return False
 
-    def repair(self, error: apsw.SQLError) -> bool:
+    def create_sequence_table_if_missing(self, error: apsw.SQLError) -> bool:
         """Create `sqlite_sequence` if the error says that it is missing. Return whether to run the statement again.
 
         A database keeps that table after its last AUTOINCREMENT table is dropped, and so does the database's dump.
         """
-        if not _MISSING_SEQUENCE_PATTERN.fullmatch(str(error)):
+        if not _MISSING_SQLITE_SEQUENCE_PATTERN.fullmatch(str(error)):
             return False
-        self._execute_as_user(f"CREATE TABLE {_SCRATCH_TABLE} (id INTEGER PRIMARY KEY AUTOINCREMENT)")
-        self._execute_as_user(f"DROP TABLE {_SCRATCH_TABLE}")
+        self._execute_with_authorizer(f"CREATE TABLE {_SCRATCH_TABLE} (id INTEGER PRIMARY KEY AUTOINCREMENT)")
+        self._execute_with_authorizer(f"DROP TABLE {_SCRATCH_TABLE}")
         return True
 
-    def attach_virtual_tables(self) -> None:
+    def add_pending_virtual_tables(self) -> None:
         """Add the declared virtual tables to the schema. Their shadow tables are read-only from then on."""
-        pending, self._pending = self._pending, []
+        pending, self._pending_virtual_tables = self._pending_virtual_tables, []
         for name, sql in pending:
-            check_statement(sql, readonly=False)
+            check_vector_object_access(sql, readonly=False)
             try:
-                self._execute_as_user(f"EXPLAIN {sql}")
+                self._execute_with_authorizer(f"EXPLAIN {sql}")
                 self._insert_schema_row(name, sql)
-                self._execute_as_user(f"EXPLAIN SELECT * FROM {quoted(name)}")
-                [(verdict,), *_] = self._execute_as_user(
+                self._execute_with_authorizer(f"EXPLAIN SELECT * FROM {quote_identifier(name)}")
+                [(verdict,), *_] = self._execute_with_authorizer(
                     f"PRAGMA integrity_check({apsw.format_sql_value(name)})"
                 )
-            except _CONTENT_ERRORS as error:  # the file is at fault, not the database
+            except _BAD_DUMP_ERRORS as error:  # the file is at fault, not the database
                 verdict = str(error)
             if verdict != "ok":
                 raise StatementError(f"cannot restore the virtual table {name!r}: {verdict!s}")
 
     def _declare_virtual_table(self, row: str) -> None:
         """Remember the virtual table that a row for `sqlite_schema` describes."""
-        found = list(islice(tokens(row), _MAX_ROW_TOKENS))
+        found = list(islice(tokens(row), _MAX_SCHEMA_INSERT_TOKENS))
         shape = " ".join("?" if one.kind is TokenKind.STRING else one.text.lower() for one in found)
         values = [unquote_token(one) for one in found if one.kind is TokenKind.STRING]
-        if shape.removesuffix(" ;") == _SCHEMA_ROW_SHAPE and len(values) == 4:
+        if shape.removesuffix(" ;") == _SCHEMA_INSERT_TOKEN_TEMPLATE and len(values) == 4:
             kind, name, table, sql = values
             if kind == "table" and name == table and _creates_virtual_table(sql, name):
                 self._pending_sql_bytes += len(sql)
                 if self._pending_sql_bytes > limits.SCRIPT_BYTES:
                     what = "the size of the file's virtual table definitions"
                     raise LimitExceeded(what, self._pending_sql_bytes, limits.SCRIPT_BYTES, "bytes")
-                self._pending.append((name, sql))
-                self._last_declared_table = name
+                self._pending_virtual_tables.append((name, sql))
+                self._last_declared_virtual_table = name
                 return
         raise NotAllowed(
             "changing the table sqlite_schema",
@@ -130,7 +134,7 @@ class DumpSchemaRestorer:
             self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
         self._internal_sql.execute("PRAGMA writable_schema=RESET")
 
-    def _execute_as_user(self, sql: str) -> list[Row]:
+    def _execute_with_authorizer(self, sql: str) -> list[Row]:
         """Run SQL under the authorizer. A virtual table compiles SQL of its own, which its arguments can influence."""
         return list(self._connection.execute(sql, can_cache=False))
 

@@ -17,7 +17,7 @@ from raylite.actors.sqlite.connection import enforce_foreign_keys
 from raylite.actors.sqlite.internal_sql import InternalSql
 from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS
 from raylite.policies.errors import ConstraintError
-from raylite.policies.sql.tokens import quoted
+from raylite.policies.sql.tokens import quote_identifier
 
 _INSERT_KEYWORDS: Final = ("INSERT", "REPLACE")
 _WRITE_ACTIONS: Final = frozenset(
@@ -34,19 +34,19 @@ class ImportForeignKeyChecker:
     """Enforces foreign keys while a SQL file is imported. They are on at first. `run` executes one statement."""
 
     def __init__(self, connection: Connection, internal: InternalSql, run: Callable[[str], None]) -> None:
-        self._connection, self._internal_sql, self._run = connection, internal, run
+        self._connection, self._internal_sql, self._run_statement = connection, internal, run
         self._is_enforcing = True
-        self._is_suspended = self._was_switched_off = self._needs_check = False
+        self._is_off_until_commit = self._was_switched_off = self._needs_violation_check = False
         self._initial_tables: set[str] = set()
         self._changed_tables: set[str] = set()
         # About the current statement:
-        self._is_statement_compiled = self._is_insert_only = self._is_bypassed = False
+        self._is_statement_compiled = self._is_insert_only = self._is_off_for_statement = False
         self._dropped_table: str | None = None
 
-    def begin(self) -> None:
+    def start_deferring_violations(self) -> None:
         """Start deferring foreign key violations until the end of the import. The transaction must be open."""
         self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
-        self._initial_tables = self._tables()
+        self._initial_tables = self._read_table_names()
 
     def apply_pragma(self, *, on: bool, in_transaction: bool) -> None:
         """Apply `PRAGMA foreign_keys`. `in_transaction` is True between the file's own BEGIN and COMMIT."""
@@ -54,22 +54,22 @@ class ImportForeignKeyChecker:
         if on == self._is_enforcing:
             return
         if not in_transaction:
-            self.check()
+            self.check_changed_tables()
             self._set_enforcement(on)
         elif on:
-            self.resume()
+            self.resume_enforcement()
         else:
             # SQLite would ignore OFF here, and a table rebuild would delete the child rows. Honour it until COMMIT.
-            self._is_suspended = True
+            self._is_off_until_commit = True
             self._set_enforcement(False)
 
-    def resume(self) -> None:
+    def resume_enforcement(self) -> None:
         """Switch foreign keys on again if the file switched them off after its own BEGIN.
 
         SQLite would have ignored that PRAGMA and left no orphan, so the rows are checked later.
         """
-        if self._is_suspended:
-            self._is_suspended, self._needs_check = False, True
+        if self._is_off_until_commit:
+            self._is_off_until_commit, self._needs_violation_check = False, True
             self._set_enforcement(True)
 
     def run(self, word: str, sql: str) -> None:
@@ -83,22 +83,22 @@ class ImportForeignKeyChecker:
             None,
         )
         try:
-            self._run(sql)
+            self._run_statement(sql)
         except apsw.SQLError:
             # SQLite cannot compile an INSERT before the parent table and its unique index exist.
             if self._is_statement_compiled or word not in _INSERT_KEYWORDS or not self._is_enforcing:
                 raise
-            self._bypass_for_statement()
-            self._run(sql)
+            self._switch_off_for_statement()
+            self._run_statement(sql)
         finally:
-            if self._is_bypassed:
-                self._is_bypassed = False
+            if self._is_off_for_statement:
+                self._is_off_for_statement = False
                 enforce_foreign_keys(self._connection, True)
         if self._is_enforcing and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
-            self._needs_check = True
+            self._needs_violation_check = True
             self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=OFF; PRAGMA {DEFER_FOREIGN_KEYS}=ON")
 
-    def record_action(self, action: int, first: str | None, second: str | None) -> None:
+    def record_authorizer_action(self, action: int, first: str | None, second: str | None) -> None:
         """Record which table an authorizer action changes, including the actions of triggers and foreign keys."""
         if action in _WRITE_ACTIONS:
             self._changed_tables.add((first or "").lower())
@@ -111,32 +111,32 @@ class ImportForeignKeyChecker:
     def after_compile(self, cursor: apsw.Cursor) -> None:
         """Switch foreign keys off for the statement that is about to run, if the later check can replace them."""
         self._is_statement_compiled = True
-        if not self._is_enforcing or self._is_bypassed:
+        if not self._is_enforcing or self._is_off_for_statement:
             return
         # A statement without actions gains nothing from the counter once the rows must be checked anyway.
-        is_covered_by_check = self._is_insert_only and self._needs_check
+        is_covered_by_check = self._is_insert_only and self._needs_violation_check
         if is_covered_by_check or (self._is_table_rebuild() and not cursor.is_explain):
-            self._bypass_for_statement()
+            self._switch_off_for_statement()
 
-    def check(self) -> None:
+    def check_changed_tables(self) -> None:
         """Raise `ConstraintError` if an affected table violates a foreign key. Do nothing unless a check is pending."""
-        if not self._needs_check:
+        if not self._needs_violation_check:
             return
-        changed = self._changed_tables | (self._tables() - self._initial_tables)
+        changed = self._changed_tables | (self._read_table_names() - self._initial_tables)
         children = {
             child
             for child, parent in self._read_child_parent_pairs()
             if {child.lower(), parent.lower()} & changed
         }
         for child in sorted(children):
-            if not self._internal_sql.execute(f"SELECT 1 FROM {quoted(child)} LIMIT 1"):
+            if not self._internal_sql.execute(f"SELECT 1 FROM {quote_identifier(child)} LIMIT 1"):
                 continue  # the check would reject a key without a unique index even though no row uses it
             check = f"SELECT * FROM pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
             for _, rowid, parent, _ in self._internal_sql.execute(check):
                 row = "a row" if rowid is None else f"rowid {rowid!r}"
                 message = f"FOREIGN KEY constraint failed: {row} of {child!r} has no parent in {parent!r}"
                 raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
-        self._needs_check = False
+        self._needs_violation_check = False
 
     def _is_table_rebuild(self) -> bool:
         """Return whether the statement drops a parent table, in a file that has switched foreign keys off before.
@@ -150,9 +150,9 @@ class ImportForeignKeyChecker:
             parent.lower() for _, parent in self._read_child_parent_pairs()
         }
 
-    def _bypass_for_statement(self) -> None:
+    def _switch_off_for_statement(self) -> None:
         """Run the current statement without foreign keys. SQLite compiles it again."""
-        self._is_bypassed = self._needs_check = True
+        self._is_off_for_statement = self._needs_violation_check = True
         enforce_foreign_keys(self._connection, False)
 
     def _set_enforcement(self, on: bool) -> None:
@@ -165,5 +165,5 @@ class ImportForeignKeyChecker:
             for child, parent in self._internal_sql.execute(_FOREIGN_KEY_REFERENCES_SQL)
         ]
 
-    def _tables(self) -> set[str]:
+    def _read_table_names(self) -> set[str]:
         return {str(name).lower() for (name,) in self._internal_sql.execute(_TABLE_NAMES_SQL)}

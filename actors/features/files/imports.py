@@ -10,15 +10,15 @@ import asyncio
 from collections.abc import Awaitable, Coroutine
 from contextlib import ExitStack
 
-from raylite.actors.features.files.load import apply_load
-from raylite.actors.features.files.load_state import Load
-from raylite.actors.features.files.transfers import BookmarkedSnapshot, Exports, OpenTransfers
+from raylite.actors.features.files.load import apply_uploaded_file
+from raylite.actors.features.files.load_state import FileLoadState
+from raylite.actors.features.files.transfers import BookmarkedSnapshot, ExportRequestHandler, OpenTransfers
 from raylite.actors.platform import threads
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.storage.spool import Spool, SpoolFile
 from raylite.actors.stream.connection import Connection
 from raylite.actors.writer.file import JobResult, PrimaryFile
-from raylite.actors.writer.jobs import FileJob, JobRunner
+from raylite.actors.writer.jobs import InternalWriteJob, JobRunner
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable
 from raylite.policies.features.transfer import (
@@ -38,48 +38,58 @@ from raylite.policies.features.transfer import (
 )
 
 
-class Import:
+class FileImport:
     """One uploaded file to import. It is applied at most once, and accepts no more data once it is being applied."""
 
     def __init__(self, database: str, kind: TransferFormat, size: int, file: SpoolFile) -> None:
-        self.database, self.kind, self.size, self.file = database, kind, size, file
-        self.stop = Stop(limits.TRANSFER_SECONDS)
-        self.load = Load(file.path, kind, self.stop.check)
+        self.database_id, self.file_format, self.size_bytes, self.file = database, kind, size, file
+        self.stop_signal = CancellationToken(limits.IMPORT_EXPORT_TIMEOUT_SECONDS)
+        self.load_state = FileLoadState(file.path, kind, self.stop_signal.raise_if_cancelled_or_expired)
         self.has_started = False
-        self.finished = asyncio.Event()
+        self.finished_event = asyncio.Event()
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether the file is being applied to the database, so that the client is waiting for the import to end."""
-        return self.has_started and not self.finished.is_set()
+        return self.has_started and not self.finished_event.is_set()
 
-    def begin(self, request: RunImport) -> None:
+    def mark_started(self, request: RunImport) -> None:
         """Mark the import as started. Raise `OutcomeUnknown` if it has been started before."""
         if self.has_started:
             raise OutcomeUnknown(
-                f"the database with id {self.database}",
+                f"the database with id {self.database_id}",
                 "this import has already been started by an earlier request",
             )
         self.has_started = True
-        self.stop = Stop(min(request.seconds, limits.TRANSFER_SECONDS))
-        self.load = Load(self.file.path, self.kind, self.stop.check, request.name, request.keeps_results)
+        self.stop_signal = CancellationToken(min(request.seconds, limits.IMPORT_EXPORT_TIMEOUT_SECONDS))
+        self.load_state = FileLoadState(
+            self.file.path,
+            self.file_format,
+            self.stop_signal.raise_if_cancelled_or_expired,
+            request.name,
+            request.returns_statement_results,
+        )
 
-    async def write(self, request: WriteImport) -> None:
+    async def write_uploaded_part(self, request: WriteImport) -> None:
         """Store one uploaded part of the file."""
         if self.has_started:
             raise OutcomeUnknown(
-                f"the database with id {self.database}",
+                f"the database with id {self.database_id}",
                 "this import has already been started by an earlier request",
             )
-        if request.offset < 0 or request.offset + len(request.data) > self.size:
+        if request.offset < 0 or request.offset + len(request.data) > self.size_bytes:
             raise ParameterError(
-                f"the uploaded chunk at offset {request.offset} does not fit in the import file of {self.size} bytes"
+                f"the uploaded chunk at offset {request.offset} does not fit in "
+                f"the import file of {self.size_bytes} bytes"
             )
-        await threads.run(self.file.write, request.data, request.offset)
+        await threads.run_in_thread(self.file.write, request.data, request.offset)
 
     async def verify_digest(self, digest: str) -> None:
         """Raise `ParameterError` unless the stored file has the digest that the client computed."""
-        if await threads.run(self.file.digest, self.stop.check) != digest:
+        if (
+            await threads.run_in_thread(self.file.digest, self.stop_signal.raise_if_cancelled_or_expired)
+            != digest
+        ):
             raise ParameterError(
                 "the import file changed while it was being uploaded, so its checksum does not match",
                 "Stop writing to the file, then import it again.",
@@ -87,127 +97,135 @@ class Import:
 
     async def end(self) -> None:
         """Cancel the import, and wait until it has stopped if it was started."""
-        self.stop.cancel()
+        self.stop_signal.cancel()
         if self.has_started:
-            await self.finished.wait()
+            await self.finished_event.wait()
 
 
-class ImportJob(FileJob):
+class ImportJob(InternalWriteJob):
     """Applies a whole file in one transaction."""
 
-    def __init__(self, load: Load, seconds: float) -> None:
+    def __init__(self, load: FileLoadState, seconds: float) -> None:
         super().__init__(seconds)
-        self._load = load
+        self._load_state = load
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         """Apply the file. After an error, the database is unchanged."""
-        return file.apply(lambda engine: apply_load(engine, self._load, seconds, refusal))
+        return file.run_with_engine(
+            lambda engine: apply_uploaded_file(engine, self._load_state, seconds, refusal)
+        )
 
 
-class Imports:
+class ImportRequestHandler:
     """Serves the import requests of one primary. A primary that is draining neither opens nor starts an import."""
 
     def __init__(self, owner: str, region: str, spool: Spool, runner: JobRunner) -> None:
-        self._owner, self._region, self._spool, self._runner = owner, region, spool, runner
-        self._transfers: OpenTransfers[Import] = OpenTransfers(owner)
-        self.any_open = self._transfers.any_open
+        self._actor_name, self._region, self._file_spool, self._job_runner = owner, region, spool, runner
+        self._open_imports: OpenTransfers[FileImport] = OpenTransfers(owner)
+        self.has_open_imports = self._open_imports.has_open_transfers
 
-    def handles(self, request: TransferRequest) -> bool:
+    def is_import_request(self, request: TransferRequest) -> bool:
         """Return whether the request concerns an import rather than an export."""
         match request:
             case OpenImport() | WriteImport() | RunImport() | WatchImport():
                 return True
             case CloseTransfer():
-                return request.transfer in self._transfers
+                return request.transfer_id in self._open_imports
             case _:
                 return False
 
-    def answer(
+    def handle_request(
         self, request: TransferRequest, connection: Connection | None
     ) -> Coroutine[object, object, TransferReply | None]:
         """Serve a request to open, upload, run, poll or close an import."""
         match request:
             case OpenImport():
-                return self._open(request)
+                return self._open_import(request)
             case WriteImport():
-                return self._transfers.get(request.transfer).write(request)
+                return self._open_imports.get(request.transfer_id).write_uploaded_part(request)
             case RunImport():
-                return self._run(self._transfers.get(request.transfer), request, connection)
+                return self._run_import(self._open_imports.get(request.transfer_id), request, connection)
             case WatchImport():
-                return _await_progress(self._transfers.get(request.transfer))
+                return _wait_for_import_progress(self._open_imports.get(request.transfer_id))
             case CloseTransfer():
-                return self._close(request.transfer)
+                return self._close_import(request.transfer_id)
             case _:
-                raise Unreachable(self._owner, "this request is not valid for an import")
+                raise Unreachable(self._actor_name, "this request is not valid for an import")
 
     async def stop(self) -> None:
         """End all imports, and cancel those that are running. Await this before closing the database file."""
-        await self._transfers.stop()
+        await self._open_imports.stop()
 
-    async def _open(self, request: OpenImport) -> TransferOpened:
-        if not 0 <= request.size <= limits.TRANSFER_BYTES:
+    async def _open_import(self, request: OpenImport) -> TransferOpened:
+        if not 0 <= request.file_bytes <= limits.TRANSFER_BYTES:
             raise LimitExceeded(
                 "the size of the import file",
-                request.size,
+                request.file_bytes,
                 limits.TRANSFER_BYTES,
                 "bytes",
                 "Import the data as several smaller SQL files.",
             )
-        self._transfers.reserve()
+        self._open_imports.reserve_slot()
         try:
-            async with self._runner.count_as_query_once_open(request.database):
-                file = await threads.run(self._spool.create, request.size, discard=SpoolFile.remove)
+            async with self._job_runner.track_as_query_once_open(request.database):
+                file = await threads.run_in_thread(
+                    self._file_spool.create, request.file_bytes, discard=SpoolFile.remove
+                )
         except BaseException:  # including a cancellation
-            self._transfers.release()
+            self._open_imports.release_slot()
             raise
-        upload = Import(request.database, request.kind, request.size, file)
-        return TransferOpened(self._transfers.add(upload), request.size)
+        upload = FileImport(request.database, request.file_format, request.file_bytes, file)
+        return TransferOpened(self._open_imports.add(upload), request.file_bytes)
 
-    async def _run(
-        self, upload: Import, request: RunImport, connection: Connection | None
+    async def _run_import(
+        self, upload: FileImport, request: RunImport, connection: Connection | None
     ) -> ImportCommitted:
-        upload.begin(request)
-        disconnected: asyncio.Future[str] = connection.closed if connection else asyncio.Future()
-        disconnected.add_done_callback(lambda _: upload.stop.cancel())  # it would only delay other writes
+        upload.mark_started(request)
+        disconnected: asyncio.Future[str] = connection.close_reason_future if connection else asyncio.Future()
+        disconnected.add_done_callback(
+            lambda _: upload.stop_signal.cancel()
+        )  # it would only delay other writes
         try:
             # A drain must wait for the checksum too, because the client already counts the import as started.
-            async with self._runner.count_as_query_once_open(upload.database):
-                await upload.verify_digest(request.digest)
-            bookmark = await self._apply(upload.database, upload.load, upload.stop.seconds_left)
+            async with self._job_runner.track_as_query_once_open(upload.database_id):
+                await upload.verify_digest(request.file_digest)
+            bookmark = await self._apply_file(
+                upload.database_id, upload.load_state, upload.stop_signal.seconds_left
+            )
         finally:
-            upload.finished.set()
+            upload.finished_event.set()
             disconnected.cancel()
-        load = upload.load
+        load = upload.load_state
         return ImportCommitted(
-            bookmark, load.statements, self._owner, self._region,
-            load.changes, load.rows_read, load.last_row_id, load.size_after, load.results,
+            bookmark, load.statement_count, self._actor_name, self._region,
+            load.changed_row_count, load.rows_read, load.last_row_id, load.database_bytes_after, load.results,
         )  # fmt: skip
 
-    async def _apply(self, database: str, load: Load, seconds: float) -> str:
+    async def _apply_file(self, database: str, load: FileLoadState, seconds: float) -> str:
         """Apply a whole file to the database, and return the bookmark after it or raise the import's error.
 
         Either happens only once the database state that the import saw is committed by a quorum.
         """
-        result, mark = await self._runner.run(database, ImportJob(load, seconds))
+        result, mark = await self._job_runner.run(database, ImportJob(load, seconds))
         if result.execution.error is not None:
             raise result.execution.error
         return str(mark)
 
-    async def _close(self, transfer: str) -> None:
-        await asyncio.shield(self._transfers.drop(transfer))
+    async def _close_import(self, transfer: str) -> None:
+        await asyncio.shield(self._open_imports.end_transfer(transfer))
 
 
-async def _await_progress(upload: Import) -> ImportProgress:
+async def _wait_for_import_progress(upload: FileImport) -> ImportProgress:
     """Return an import's progress when the import ends, or after a short wait. The client polls with this request."""
     try:
-        async with asyncio.timeout(limits.TRANSFER_HOLD_SECONDS):
-            await upload.finished.wait()
+        async with asyncio.timeout(limits.TRANSFER_LONG_POLL_SECONDS):
+            await upload.finished_event.wait()
     except TimeoutError:
-        return ImportProgress(upload.load.done)
-    return ImportProgress(upload.load.done)
+        return ImportProgress(upload.load_state.applied_bytes)
+    return ImportProgress(upload.load_state.applied_bytes)
 
 
-class PrimaryTransfers:
+class PrimaryTransferHandler:
     """Serves the export and import requests of one primary.
 
     They queue like writes, and respond only with committed state.
@@ -218,47 +236,49 @@ class PrimaryTransfers:
     """
 
     def __init__(self, name: str, region: str, spool: Spool, runner: JobRunner) -> None:
-        self._name, self._runner = name, runner
-        self._exports = Exports(name, spool, self._snapshot)
-        self._imports = Imports(name, region, spool, runner)
+        self._actor_name, self._job_runner = name, runner
+        self._exports = ExportRequestHandler(name, spool, self._take_export_snapshot)
+        self._imports = ImportRequestHandler(name, region, spool, runner)
 
-    def answer(
+    def handle_request(
         self, request: TransferRequest, connection: Connection | None
     ) -> Awaitable[TransferReply | None]:
         """Serve one request of an import or export. A running import is cancelled if its client's connection closes."""
-        if self._imports.handles(request):
-            return self._imports.answer(request, connection)
+        if self._imports.is_import_request(request):
+            return self._imports.handle_request(request, connection)
         if isinstance(request, OpenExport | ReadExport | CloseTransfer):
-            return self._exports.answer(request)
-        raise Unreachable(self._name, "the primary no longer has this import", "Start the import again.")
+            return self._exports.handle_request(request)
+        raise Unreachable(
+            self._actor_name, "the primary no longer has this import", "Start the import again."
+        )
 
-    def any_open(self) -> bool:
+    def has_open_transfers(self) -> bool:
         """Return whether a client holds an import or export."""
-        return self._exports.any_open() or self._imports.any_open()
+        return self._exports.has_open_exports() or self._imports.has_open_imports()
 
     async def stop(self) -> None:
         """End all imports and exports."""
         await self._exports.stop()
         await self._imports.stop()
 
-    async def _snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
-        await self._runner.wait(limits.TRANSFER_CALL_SECONDS)
-        return await take_snapshot(self._runner, request.database, request.bookmark)
+    async def _take_export_snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
+        await self._job_runner.wait_until_open(limits.TRANSFER_PART_TIMEOUT_SECONDS)
+        return await take_snapshot(self._job_runner, request.database, request.min_bookmark)
 
 
-class _SnapshotJob(FileJob):
+class _SnapshotJob(InternalWriteJob):
     """A writer job that opens a snapshot between two writes, and registers it with `cleanup` to be closed."""
 
-    taken: BookmarkedSnapshot
+    snapshot: BookmarkedSnapshot
 
     def __init__(self, bookmark: str, cleanup: ExitStack) -> None:
-        super().__init__(limits.TRANSFER_CALL_SECONDS, bookmark)
-        self._cleanup = cleanup
+        super().__init__(limits.TRANSFER_PART_TIMEOUT_SECONDS, bookmark)
+        self._cleanup_stack = cleanup
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         snapshot, result = file.snapshot()
-        self._cleanup.callback(snapshot.close)
-        self.taken = BookmarkedSnapshot(snapshot, result.position)
+        self._cleanup_stack.callback(snapshot.close)
+        self.snapshot = BookmarkedSnapshot(snapshot, result.position)
         return result
 
 
@@ -268,4 +288,4 @@ async def take_snapshot(runner: JobRunner, database_id: str, bookmark: str) -> B
         job = _SnapshotJob(bookmark, cleanup)
         await runner.run(database_id, job)
         cleanup.pop_all()
-    return job.taken
+    return job.snapshot

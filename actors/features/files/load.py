@@ -9,59 +9,61 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.features.files.load_state import Load
+from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.files.sqlite_file import import_sqlite_file
 from raylite.actors.features.files.table_load import TableLoader
 from raylite.actors.features.files.transaction import SqlFileTransaction
 from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.actors.sqlite.authorizer import USE_SAVEPOINT_ADVICE, USE_TRANSACTION_ADVICE
 from raylite.actors.sqlite.connection import immutable_uri_and_flags
-from raylite.actors.sqlite.engine import Engine, Job
+from raylite.actors.sqlite.engine import Engine, TransactionJob
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
 from raylite.policies.features.transfer import TransferFormat
-from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
+from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.policies.sql.splitting import FileStatement, file_statements
 
 _MAX_ERROR_CHARACTERS: Final = 400
 _COUNT_USER_OBJECTS_SQL: Final = (
-    f"SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND {NOT_VECTOR_OBJECT_SQL}"
+    f"SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND {EXCLUDE_VECTOR_OBJECTS_SQL}"
 )
 
 
-def apply_load(engine: Engine, load: Load, seconds: float, refusal: Error | None = None) -> Execution:
+def apply_uploaded_file(
+    engine: Engine, load: FileLoadState, seconds: float, refusal: Error | None = None
+) -> ExecutionResult:
     """Apply an uploaded file to the database within `seconds`. After an error, the database is unchanged.
 
     A SQLite file replaces an empty database page by page. SQL and rows run as a job of the engine.
     """
-    if engine.lost_commit:
-        return Execution([], False, engine.lost_commit_error())
+    if engine.has_undelivered_commit:
+        return ExecutionResult([], False, engine.undelivered_commit_error())
     if refusal is not None:
         error: Error | None = refusal
-    elif load.kind is TransferFormat.SQLITE:
+    elif load.file_format is TransferFormat.SQLITE:
         error = _load_sqlite_file(engine, load)
-    elif load.kind is TransferFormat.ROWS:
-        error = _run_job(engine, load, partial(TableLoader(engine).run, load), seconds)
+    elif load.file_format is TransferFormat.ROWS:
+        error = _run_load_job(engine, load, partial(TableLoader(engine).run, load), seconds)
     else:
         error = _load_sql(engine, load, seconds)
     if error is None:
-        load.size_after = engine.cached_size_bytes
-    return Execution([], True, error)
+        load.database_bytes_after = engine.cached_size_bytes
+    return ExecutionResult([], True, error)
 
 
-def _run_job(engine: Engine, load: Load, job: Job, seconds: float) -> Error | None:
+def _run_load_job(engine: Engine, load: FileLoadState, job: TransactionJob, seconds: float) -> Error | None:
     execution = engine.execute_job(job, seconds, poll=load.check, keeps_results=load.keeps_results)
     if execution.error is None:
         load.results = execution.results
-        load.last_row_id = engine.trace.last_row_id = engine.connection.last_insert_rowid()
-        engine.publish_counters()
+        load.last_row_id = engine.tracer.last_row_id = engine.connection.last_insert_rowid()
+        engine.publish_change_counters()
     return execution.error
 
 
-def _load_sql(engine: Engine, load: Load, seconds: float) -> Error | None:
-    counter, location = engine.trace.change_counter, ""
+def _load_sql(engine: Engine, load: FileLoadState, seconds: float) -> Error | None:
+    counter, location = engine.tracer.change_counter, ""
     changes_before = counter.total_changes()
 
     def run_file() -> None:
@@ -71,47 +73,54 @@ def _load_sql(engine: Engine, load: Load, seconds: float) -> Error | None:
             for statement in _read_statements(load):
                 location = f"line {statement.line} of"
                 _run_statement(engine, transaction, statement)
-                location, load.done, load.statements = "", statement.end, engine.trace.job_statement_count
+                location, load.applied_bytes, load.statement_count = (
+                    "",
+                    statement.file_end_offset,
+                    engine.tracer.job_statement_count,
+                )
                 load.check()
             location = "at the end of"
-            transaction.finish()
+            transaction.prepare_commit()
 
-    if (error := _run_job(engine, load, run_file, seconds)) is not None:
+    if (error := _run_load_job(engine, load, run_file, seconds)) is not None:
         return _add_error_location(error, f"{location} {load.name}") if location else error
-    load.changes, load.rows_read = counter.total_changes() - changes_before, engine.trace.job_rows_scanned
+    load.changed_row_count, load.rows_read = (
+        counter.total_changes() - changes_before,
+        engine.tracer.job_rows_scanned,
+    )
     return None
 
 
 def _run_statement(engine: Engine, transaction: SqlFileTransaction, statement: FileStatement) -> None:
     connection = engine.connection
-    if statement.is_long:
+    if statement.exceeds_sql_size_limit:
         connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, limits.FILE_INSERT_BYTES)
     try:
-        if sql := statement.sql[statement.start :]:
+        if sql := statement.sql[statement.keyword_offset :]:
             transaction.execute(sql)
     finally:
-        if statement.is_long:
+        if statement.exceeds_sql_size_limit:
             connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, limits.SQL_BYTES)
     if not connection.in_transaction:
         raise StatementError("the statement ended the transaction that the file runs in")
 
 
-def _load_sqlite_file(engine: Engine, load: Load) -> Error | None:
+def _load_sqlite_file(engine: Engine, load: FileLoadState) -> Error | None:
     try:
-        if engine.internal.select_integer(_COUNT_USER_OBJECTS_SQL):
+        if engine.internal_sql.select_integer(_COUNT_USER_OBJECTS_SQL):
             return NotAllowed(
                 "importing a SQLite file into a database that is not empty",
                 "Import the file into a new database.",
             )
         import_sqlite_file(load, engine)
     except QUERY_ERRORS as caught:
-        if engine.lost_commit:
+        if engine.has_undelivered_commit:
             raise
         return translate_error(caught, engine.path)
     return None
 
 
-def open_immutable(path: Path) -> apsw.Connection:
+def open_immutable_database(path: Path) -> apsw.Connection:
     """Open a database file that never changes. It stays readable even if it is removed. Raises `Unreachable`."""
     try:
         return apsw.Connection(*immutable_uri_and_flags(path))
@@ -119,7 +128,7 @@ def open_immutable(path: Path) -> apsw.Connection:
         raise translate_error(error, str(path)) from error
 
 
-def _read_statements(load: Load) -> Iterator[FileStatement]:
+def _read_statements(load: FileLoadState) -> Iterator[FileStatement]:
     with translate_file_errors(load.path), load.path.open("rb") as file:
         yield from file_statements(file, load.name)
 

@@ -11,7 +11,7 @@ from raylite.policies.query import Rows
 
 
 @dataclass(slots=True)
-class Load:
+class FileLoadState:
     """An uploaded file to apply to a database, with the progress and the results of applying it.
 
     The database's thread writes those, and any thread may read them.
@@ -20,23 +20,23 @@ class Load:
         check: Polled while the file is applied. It raises to abort the load.
         name: What error messages call the file.
         keeps_results: Whether to collect `results`.
-        done: The bytes of the file that have been applied.
-        statements: The SQL statements that have run.
-        changes, rows_read: The rows that were changed and read. Both are 0 for a SQLite file.
+        applied_bytes: The bytes of the file that have been applied.
+        statement_count: The SQL statements that have run.
+        changed_row_count, rows_read: The rows that were changed and read. Both are 0 for a SQLite file.
         last_row_id: The rowid of the last insert.
-        size_after: The size of the database in bytes.
+        database_bytes_after: The size of the database in bytes.
         results: The results of the statements, within `limits.FILE_RESULT_STATEMENTS`.
     """
 
     path: Path
-    kind: TransferFormat
+    file_format: TransferFormat
     check: Callable[[], None]
     name: str = UNNAMED_FILE_LABEL
     keeps_results: bool = False
-    done: int = 0
-    statements: int = 0
-    changes: int = 0
+    applied_bytes: int = 0
+    statement_count: int = 0
+    changed_row_count: int = 0
     rows_read: int = 0
     last_row_id: int = 0
-    size_after: int = 0
+    database_bytes_after: int = 0
     results: list[Rows] = field(default_factory=list)

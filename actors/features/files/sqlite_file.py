@@ -8,27 +8,30 @@ import apsw
 
 from raylite.actors.features.feed.store import remove_feed
 from raylite.actors.features.files.functions import add_file_functions
-from raylite.actors.features.files.load_state import Load
-from raylite.actors.features.vectors.files import check_definitions, replace_indexes_with_requests
+from raylite.actors.features.files.load_state import FileLoadState
+from raylite.actors.features.vectors.files import (
+    check_schema_avoids_vec1,
+    replace_indexes_with_rebuild_requests,
+)
 from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Error, ParameterError
 
-_REQUIRED_SETTINGS: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
+_REQUIRED_PRAGMA_VALUES: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
 """The PRAGMA values that an imported file must have.
 
 They cannot change under the open connections of the primary and its replicas.
 """
-_DUMP_ADVICE: Final = "Dump the file as SQL with `sqlite3 FILE .dump`, then import the dump."
+_IMPORT_AS_DUMP_ADVICE: Final = "Dump the file as SQL with `sqlite3 FILE .dump`, then import the dump."
 CORRUPT_FILE_ADVICE: Final = "Import an intact copy, or salvage the data with `sqlite3 FILE .recover`."
 _RESERVED_BYTES_OFFSET: Final = 20
-_PROGRESS_STEPS: Final = 100_000
+_VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 _CONSTRAINT_MESSAGE_PREFIXES: Final = ("CHECK constraint failed", "NULL value in")
 
 
-def import_sqlite_file(load: Load, engine: Engine) -> None:
+def import_sqlite_file(load: FileLoadState, engine: Engine) -> None:
     """Replace the database with the file in one commit, in bounded memory. An error leaves the database unchanged.
 
     Raises:
@@ -36,7 +39,7 @@ def import_sqlite_file(load: Load, engine: Engine) -> None:
     """
 
     def watch(pages: int) -> None:
-        load.done = PAGE_SIZE * pages
+        load.applied_bytes = PAGE_SIZE * pages
         load.check()
 
     # The file is our own copy. On a read-only connection, SQLite would overlook an unparsable schema.
@@ -44,13 +47,13 @@ def import_sqlite_file(load: Load, engine: Engine) -> None:
     try:
         _check_and_sanitize_file(load, source)
         size = load.path.stat().st_size
-        engine.replace(source, watch)
-        load.done = size
+        engine.replace_database(source, watch)
+        load.applied_bytes = size
     finally:
         source.close(True)
 
 
-def _check_and_sanitize_file(load: Load, source: apsw.Connection) -> None:
+def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> None:
     """Check the untrusted file, remove its change feed, and replace its vector indexes with requests to build them."""
     stopped: list[Error] = []
 
@@ -66,19 +69,19 @@ def _check_and_sanitize_file(load: Load, source: apsw.Connection) -> None:
             raise ParameterError(
                 "cannot import the SQLite file, because it reserves bytes in each page for an extension, "
                 "such as encryption or checksums",
-                _DUMP_ADVICE,
+                _IMPORT_AS_DUMP_ADVICE,
             )
     source.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
-    source.set_progress_handler(check, _PROGRESS_STEPS)
+    source.set_progress_handler(check, _VM_STEPS_PER_PROGRESS_CALLBACK)
     add_file_functions(source)
     try:
-        _check_content(typed_connection(source))
+        _check_format_and_integrity(typed_connection(source))
         remove_feed(
             typed_connection(source)
         )  # the writer trusts the feed's tables, so a file must not supply them
-        replace_indexes_with_requests(typed_connection(source))
-        check_definitions(typed_connection(source))
+        replace_indexes_with_rebuild_requests(typed_connection(source))
+        check_schema_avoids_vec1(typed_connection(source))
     except (apsw.CorruptError, apsw.NotADBError) as error:
         raise ParameterError(f"the SQLite file is corrupt: {error}", CORRUPT_FILE_ADVICE) from error
     except apsw.InterruptError:
@@ -87,13 +90,13 @@ def _check_and_sanitize_file(load: Load, source: apsw.Connection) -> None:
         source.set_progress_handler(None)
 
 
-def _check_content(source: Connection) -> None:
-    for name, wanted in _REQUIRED_SETTINGS:
+def _check_format_and_integrity(source: Connection) -> None:
+    for name, wanted in _REQUIRED_PRAGMA_VALUES:
         [(found,)] = source.execute(f"PRAGMA {name}")
         if found != wanted:
             raise ParameterError(
                 f"cannot import the SQLite file: its {name} is {found!r}, but raylite requires {wanted!r}",
-                _DUMP_ADVICE,
+                _IMPORT_AS_DUMP_ADVICE,
             )
     problems = [str(row[0]) for row in source.execute("PRAGMA integrity_check(3)")]
     if problems != ["ok"]:

@@ -10,7 +10,7 @@ from typing import BinaryIO, Final, TypeVar
 import apsw
 import msgspec
 
-from raylite.actors.features.files.load_state import Load
+from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.platform.machine import boottime
 from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
@@ -19,15 +19,15 @@ from raylite.actors.sqlite.errors import result_code
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, ParameterError, StatementError
 from raylite.policies.features.table_load import (
-    COMMITTED_MARKER,
-    LENGTH_FIELD_BYTES,
-    Chunk,
+    CHUNK_LENGTH_FIELD_BYTES,
+    STAGING_COMMITTED_MARKER,
+    RowChunk,
     StagedChunks,
     TableLoad,
 )
-from raylite.policies.features.vector_guard import check_table
+from raylite.policies.features.vector_guard import check_not_vector_table
 from raylite.policies.query import Value
-from raylite.policies.sql.tokens import quoted
+from raylite.policies.sql.tokens import quote_identifier
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ _HAS_TRIGGERS_SQL: Final = (
     "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE"
 )
 _REFERENCES_ITSELF_SQL: Final = 'SELECT 1 FROM pragma_foreign_key_list(?1) WHERE "table" = ?1 COLLATE NOCASE'
-_FIRST_ORPHAN_SQL: Final = "SELECT rowid, parent FROM pragma_foreign_key_check(?) LIMIT 1"
+_FIRST_FOREIGN_KEY_VIOLATION_SQL: Final = "SELECT rowid, parent FROM pragma_foreign_key_check(?) LIMIT 1"
 _REPLACE_KEYWORD_PATTERN: Final = re.compile(r"\bREPLACE\b", re.IGNORECASE)
 
 
@@ -51,38 +51,42 @@ class TableLoader:
     def __init__(self, engine: Engine) -> None:
         self._engine, self._connection, self._cursor = engine, engine.connection, engine.untraced_cursor
 
-    def run(self, load: Load) -> None:
+    def run(self, load: FileLoadState) -> None:
         """Insert the file's rows, and create the table if it is missing. Call this within a job of the engine."""
-        target, chunks_end = _read_trailer(load.path)
-        check_table(target.table)
+        target, chunks_end = _read_file_trailer(load.path)
+        check_not_vector_table(target.table)
         chunks = _read_chunks(load.path, chunks_end)
-        if target.staged is not None:
-            if self._is_committed(target.staged):
+        if target.staged_chunks is not None:
+            if self._is_staged_load_committed(target.staged_chunks):
                 return
-            chunks = self._take_staged_chunks(target.staged)
+            chunks = self._take_staged_chunks(target.staged_chunks)
         if not self._execute(_TABLE_DEFINITION_SQL, target.table):
-            columns = ", ".join(f"{quoted(name)} {kind}".rstrip() for name, kind in target.columns.items())
-            create = f"CREATE TABLE {quoted(target.table)} ({columns})"
-            with self._engine.watch_statement(create):
+            columns = ", ".join(
+                f"{quote_identifier(name)} {kind}".rstrip() for name, kind in target.columns.items()
+            )
+            create = f"CREATE TABLE {quote_identifier(target.table)} ({columns})"
+            with self._engine.extension_hooks_for_statement(create):
                 self._execute(create)
         self._postpone_foreign_keys(target.table)
         for encoded in chunks:
             load.check()
             self._engine.deadline.check(boottime())
-            load.changes += self._insert(target.table, _decode(encoded, Chunk), load.changes)
-            load.done += LENGTH_FIELD_BYTES + len(encoded)
+            load.changed_row_count += self._insert_chunk(
+                target.table, _decode_message(encoded, RowChunk), load.changed_row_count
+            )
+            load.applied_bytes += CHUNK_LENGTH_FIELD_BYTES + len(encoded)
         if not enforces_foreign_keys(self._connection):
             self._check_foreign_keys(target.table)
 
-    def _insert(self, table: str, chunk: Chunk, rows_before: int) -> int:
+    def _insert_chunk(self, table: str, chunk: RowChunk, rows_before: int) -> int:
         """Insert one chunk of uploaded rows, and return the number of rows."""
         width, values = len(chunk.columns), chunk.values
         if not width or len(values) % width:
             raise ParameterError("the uploaded rows are malformed: a row is incomplete")
-        if chunk.absent:
+        if chunk.default_value_indexes:
             return self._insert_with_defaults(table, chunk, rows_before)
         step = width * max(1, min(_MAX_ROWS_PER_INSERT, _MAX_VALUES_PER_INSERT // width))
-        start = f"INSERT INTO {quoted(table)} ({', '.join(map(quoted, chunk.columns))}) VALUES "
+        start = f"INSERT INTO {quote_identifier(table)} ({', '.join(map(quote_identifier, chunk.columns))}) VALUES "
         row = f"({','.join('?' * width)})"
         full = start + ",".join([row] * (step // width))
         for offset in range(0, len(values), step):
@@ -101,17 +105,17 @@ class TableLoader:
                 raise _error_for_rows(f"one of rows {first} to {last}", error) from error
         return len(values) // width
 
-    def _insert_with_defaults(self, table: str, chunk: Chunk, rows_before: int) -> int:
+    def _insert_with_defaults(self, table: str, chunk: RowChunk, rows_before: int) -> int:
         """Insert one row at a time, because SQLite applies a default only to a column that the statement omits."""
-        width, absent = len(chunk.columns), set(chunk.absent)
+        width, absent = len(chunk.columns), set(chunk.default_value_indexes)
         rows = len(chunk.values) // width
         statements: dict[tuple[int, ...], str] = {}
         for row in range(rows):
             present = tuple([at for at in range(width) if row * width + at not in absent])
             if present not in statements:
-                names = ", ".join(quoted(chunk.columns[at]) for at in present)
+                names = ", ".join(quote_identifier(chunk.columns[at]) for at in present)
                 given = f"({names}) VALUES ({','.join('?' * len(present))})" if present else "DEFAULT VALUES"
-                statements[present] = f"INSERT INTO {quoted(table)} {given}"
+                statements[present] = f"INSERT INTO {quote_identifier(table)} {given}"
             values = tuple([chunk.values[row * width + at] for at in present])
             try:
                 # A large row has a chunk of its own, and the cache must not retain its values.
@@ -140,23 +144,25 @@ class TableLoader:
         if (
             self._execute(_HAS_TRIGGERS_SQL, table)
             or _REPLACE_KEYWORD_PATTERN.search(str(definition))
-            or self._execute(_FIRST_ORPHAN_SQL, table)
+            or self._execute(_FIRST_FOREIGN_KEY_VIOLATION_SQL, table)
         ):
-            self._engine.internal.execute("PRAGMA defer_foreign_keys=ON")
+            self._engine.internal_sql.execute("PRAGMA defer_foreign_keys=ON")
         else:
             enforce_foreign_keys(self._connection, False)
 
     def _check_foreign_keys(self, table: str) -> None:
-        for rowid, parent in self._execute(_FIRST_ORPHAN_SQL, table):
+        for rowid, parent in self._execute(_FIRST_FOREIGN_KEY_VIOLATION_SQL, table):
             row = "a row" if rowid is None else f"rowid {rowid!r}"
             message = f"FOREIGN KEY constraint failed: {row} of {table!r} has no parent in {parent!r}"
             raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
 
-    def _is_committed(self, staged: StagedChunks) -> bool:
+    def _is_staged_load_committed(self, staged: StagedChunks) -> bool:
         if not self._execute(_TABLE_DEFINITION_SQL, staged.table):
             raise _staged_rows_lost_error(staged)
         return bool(
-            self._execute(f"SELECT 1 FROM {quoted(staged.table)} WHERE attempt = ?", COMMITTED_MARKER)
+            self._execute(
+                f"SELECT 1 FROM {quote_identifier(staged.table)} WHERE attempt = ?", STAGING_COMMITTED_MARKER
+            )
         )
 
     def _take_staged_chunks(self, staged: StagedChunks) -> Iterator[bytes]:
@@ -164,10 +170,10 @@ class TableLoader:
 
         Then replace the table's remaining rows with a marker that records the load as committed.
         """
-        table = quoted(staged.table)
+        table = quote_identifier(staged.table)
         # Each chunk is deleted as it is read, so that the target table reuses its pages.
         take = f"DELETE FROM {table} WHERE attempt = ? AND number = ? RETURNING chunk"
-        for attempt, chunks in staged.attempts.items():
+        for attempt, chunks in staged.chunk_counts_by_attempt.items():
             for number in range(chunks):
                 match self._execute(take, attempt, number):
                     case [(bytes() as encoded,)]:
@@ -175,34 +181,34 @@ class TableLoader:
                     case _:
                         raise _staged_rows_lost_error(staged)
         self._execute(f"DELETE FROM {table}")
-        self._execute(f"INSERT INTO {table} (attempt, number) VALUES (?, 0)", COMMITTED_MARKER)
+        self._execute(f"INSERT INTO {table} (attempt, number) VALUES (?, 0)", STAGING_COMMITTED_MARKER)
 
     def _execute(self, sql: str, *params: Value) -> list[tuple[Value, ...]]:
         return list(self._cursor.execute(sql, params, can_cache=False))
 
 
-def _read_trailer(path: Path) -> tuple[TableLoad, int]:
+def _read_file_trailer(path: Path) -> tuple[TableLoad, int]:
     """Return the file's trailer, which describes the target table, and the trailer's offset."""
     with translate_file_errors(path), path.open("rb") as file:
-        end = file.seek(max(0, path.stat().st_size - LENGTH_FIELD_BYTES))
-        start = file.seek(max(0, end - _read_length(file)))
-        return _decode(file.read(end - start), TableLoad), start
+        end = file.seek(max(0, path.stat().st_size - CHUNK_LENGTH_FIELD_BYTES))
+        start = file.seek(max(0, end - _read_length_prefix(file)))
+        return _decode_message(file.read(end - start), TableLoad), start
 
 
 def _read_chunks(path: Path, end: int) -> Iterator[bytes]:
     with translate_file_errors(path), path.open("rb") as file:
         while file.tell() < end:
-            yield file.read(_read_length(file))
+            yield file.read(_read_length_prefix(file))
 
 
-def _read_length(file: BinaryIO) -> int:
-    length = int.from_bytes(file.read(LENGTH_FIELD_BYTES))
-    if length > limits.FRAME_BYTES:
+def _read_length_prefix(file: BinaryIO) -> int:
+    length = int.from_bytes(file.read(CHUNK_LENGTH_FIELD_BYTES))
+    if length > limits.MAX_FRAME_BYTES:
         raise ParameterError(f"the uploaded rows are malformed: a message has {length:,} bytes")
     return length
 
 
-def _decode(encoded: bytes, kind: type[T]) -> T:
+def _decode_message(encoded: bytes, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(encoded, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -36,48 +36,53 @@ class SqlFileTransaction:
     """Runs the statements of one imported SQL file, inside the transaction that the import job has opened."""
 
     def __init__(self, engine: Engine) -> None:
-        self._authorizer, self._record_skipped_statement = engine.authorizer, engine.trace.skip
-        self._keys = ImportForeignKeyChecker(engine.connection, engine.internal, engine.run_statement)
-        self._schema_restorer = DumpSchemaRestorer(engine.connection, engine.internal)
-        self._awaits_commit = False
-        self.after_compile = self._keys.after_compile
-        self._keys.begin()
+        self._authorizer, self._record_skipped_statement = (
+            engine.authorizer,
+            engine.tracer.record_skipped_statement,
+        )
+        self._foreign_key_checker = ImportForeignKeyChecker(
+            engine.connection, engine.internal_sql, engine.run_statement
+        )
+        self._schema_restorer = DumpSchemaRestorer(engine.connection, engine.internal_sql)
+        self._has_unmatched_begin = False
+        self.after_compile = self._foreign_key_checker.after_compile
+        self._foreign_key_checker.start_deferring_violations()
 
     def authorize(
         self, action: int, first: str | None, second: str | None, database: str | None, trigger: str | None
     ) -> int:
         """Act as SQLite's authorizer: note the action, and leave the decision to the engine's authorizer."""
         if not self._authorizer.is_bypassed:
-            self._keys.record_action(action, first, second)
+            self._foreign_key_checker.record_authorizer_action(action, first, second)
         return self._authorizer(action, first, second, database, trigger)
 
     def execute(self, sql: str) -> None:
         """Run one statement of the file. `sql` must start with a keyword, not with a comment or a space."""
         word = first_word(sql)
-        if self._schema_restorer.intercept_statement(word, sql) or self._intercept(word, sql):
+        if self._schema_restorer.intercept_statement(word, sql) or self._intercept_statement(word, sql):
             self._record_skipped_statement(sql)
             return
         try:
-            self._keys.run(word, sql)
+            self._foreign_key_checker.run(word, sql)
         except apsw.SQLError as error:
-            if not self._schema_restorer.repair(error):
+            if not self._schema_restorer.create_sequence_table_if_missing(error):
                 raise
-            self._keys.run(word, sql)
+            self._foreign_key_checker.run(word, sql)
 
-    def finish(self) -> None:
+    def prepare_commit(self) -> None:
         """Prepare to commit the import.
 
         Raise `StatementError` if the file is incomplete, or `ConstraintError` if a row violates a foreign key.
         """
-        if self._awaits_commit:
+        if self._has_unmatched_begin:
             raise StatementError(
                 "a transaction is still open, so the file may be truncated. "
                 "Use a complete copy, or add the missing COMMIT"
             )
-        self._schema_restorer.attach_virtual_tables()
-        self._keys.check()
+        self._schema_restorer.add_pending_virtual_tables()
+        self._foreign_key_checker.check_changed_tables()
 
-    def _intercept(self, word: str, sql: str) -> bool:
+    def _intercept_statement(self, word: str, sql: str) -> bool:
         """Handle a BEGIN, COMMIT, VACUUM or PRAGMA that must not reach SQLite. Return False for other statements."""
         if word in ("PRAGMA", "EXPLAIN"):  # SQLite applies a setting even under EXPLAIN
             pragma = parse_pragma(sql)
@@ -88,21 +93,23 @@ class SqlFileTransaction:
             _normalize_sql(sql)
         ):
             return False
-        if word == "BEGIN" and self._awaits_commit:
+        if word == "BEGIN" and self._has_unmatched_begin:
             raise StatementError(
                 "cannot start a transaction within a transaction: the previous BEGIN has no COMMIT"
             )
-        self._awaits_commit = word == "BEGIN"
-        self._keys.resume()
+        self._has_unmatched_begin = word == "BEGIN"
+        self._foreign_key_checker.resume_enforcement()
         return True
 
     def _apply_pragma(self, name: str, value: str | None) -> bool:
         if value is None:
             return name in _STORAGE_PRAGMAS and name not in ALLOWED_PRAGMAS
         if name == FOREIGN_KEYS:
-            self._keys.apply_pragma(on=is_pragma_value_on(value), in_transaction=self._awaits_commit)
+            self._foreign_key_checker.apply_pragma(
+                on=is_pragma_value_on(value), in_transaction=self._has_unmatched_begin
+            )
         elif name == "writable_schema" and not is_pragma_value_on(value):
-            self._schema_restorer.attach_virtual_tables()
+            self._schema_restorer.add_pending_virtual_tables()
         return name in (FOREIGN_KEYS, DEFER_FOREIGN_KEYS, "writable_schema") or name in _STORAGE_PRAGMAS
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.spool import Spool, SpoolFile
 from raylite.policies import limits
@@ -35,7 +35,7 @@ class Transfer(Protocol):
     file: SpoolFile
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether work is running that must keep the transfer from expiring, even without requests."""
         ...
 
@@ -54,26 +54,29 @@ class OpenTransfers(Generic[T]):
     """
 
     def __init__(self, owner: str) -> None:
-        self._owner = owner
-        self._open: dict[str, T] = {}
-        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._actor_name = owner
+        self._transfers_by_id: dict[str, T] = {}
+        self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
         self._reserved_slots = 0
-        self._stopped = False
+        self._is_stopped = False
 
-    def reserve(self) -> None:
-        """Reserve a slot for a new transfer, or raise `Overloaded`. The caller must then call `add` or `release`."""
-        if self._stopped:
-            raise Unreachable(self._owner, "the actor is stopping")
-        if self._reserved_slots + len(self._open) + len(self._cleanup_tasks) >= limits.TRANSFERS:
+    def reserve_slot(self) -> None:
+        """Reserve a slot for a new transfer, or raise `Overloaded`.
+
+        The caller must then call `add` or `release_slot`.
+        """
+        if self._is_stopped:
+            raise Unreachable(self._actor_name, "the actor is stopping")
+        if self._reserved_slots + len(self._transfers_by_id) + len(self._cleanup_tasks) >= limits.TRANSFERS:
             raise Overloaded(
-                f"{self._owner} is already running its maximum of {limits.TRANSFERS} imports or exports",
+                f"{self._actor_name} is already running its maximum of {limits.TRANSFERS} imports or exports",
                 limits.TRANSFERS,
                 "Try again when one of them has finished.",
             )
         self._reserved_slots += 1
 
-    def release(self) -> None:
+    def release_slot(self) -> None:
         """Give back a reserved slot, because its transfer could not be opened."""
         self._reserved_slots -= 1
 
@@ -81,60 +84,60 @@ class OpenTransfers(Generic[T]):
         """Put a transfer into its reserved slot, and return its id. It expires after a time without requests."""
         self._reserved_slots -= 1
         key = token_hex(8)
-        self._open[key] = transfer
-        self._timers[key] = self._start_idle_timer(key)
-        if self._stopped:
-            self.drop(key)
+        self._transfers_by_id[key] = transfer
+        self._idle_timers[key] = self._start_idle_timer(key)
+        if self._is_stopped:
+            self.end_transfer(key)
         return key
 
     def get(self, key: str) -> T:
         """Return the transfer with this id, and restart its idle timer. Raise `Unreachable` if there is none."""
-        transfer = self._open.get(key)
+        transfer = self._transfers_by_id.get(key)
         if transfer is None:
             raise Unreachable(
-                f"transfer {key} on {self._owner}",
+                f"transfer {key} on {self._actor_name}",
                 "the import or export no longer exists. Either the client paused for too long, or the server restarted",
                 "Start the import or export again.",
             )
-        self._timers[key].cancel()
-        self._timers[key] = self._start_idle_timer(key)
+        self._idle_timers[key].cancel()
+        self._idle_timers[key] = self._start_idle_timer(key)
         return transfer
 
-    def any_open(self) -> bool:
+    def has_open_transfers(self) -> bool:
         """Return whether a client holds a transfer."""
-        return bool(self._open)
+        return bool(self._transfers_by_id)
 
     def __contains__(self, key: str) -> bool:
-        return key in self._open
+        return key in self._transfers_by_id
 
-    def drop(self, key: str) -> asyncio.Task[None]:
+    def end_transfer(self, key: str) -> asyncio.Task[None]:
         """End a transfer. The returned task finishes once the transfer's file is removed."""
-        self._timers.pop(key).cancel()
-        task = asyncio.get_running_loop().create_task(_end_transfer(self._open.pop(key)))
+        self._idle_timers.pop(key).cancel()
+        task = asyncio.get_running_loop().create_task(_end_transfer(self._transfers_by_id.pop(key)))
         self._cleanup_tasks.add(task)
         task.add_done_callback(self._cleanup_tasks.discard)
         return task
 
     async def stop(self) -> None:
         """End all transfers, and wait until their files are removed."""
-        self._stopped = True
-        for key in list(self._open):
-            self.drop(key)
+        self._is_stopped = True
+        for key in list(self._transfers_by_id):
+            self.end_transfer(key)
         await asyncio.gather(*self._cleanup_tasks)
 
     def _start_idle_timer(self, key: str) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(limits.TRANSFER_IDLE_SECONDS, self._expire, key)
+        return asyncio.get_running_loop().call_later(limits.TRANSFER_IDLE_SECONDS, self._on_idle_timeout, key)
 
-    def _expire(self, key: str) -> None:
-        if self._open[key].busy:
-            self._timers[key] = self._start_idle_timer(key)
+    def _on_idle_timeout(self, key: str) -> None:
+        if self._transfers_by_id[key].is_busy:
+            self._idle_timers[key] = self._start_idle_timer(key)
         else:
-            self.drop(key)
+            self.end_transfer(key)
 
 
 async def _end_transfer(transfer: Transfer) -> None:
     await transfer.end()
-    await threads.run(transfer.file.remove)
+    await threads.run_in_thread(transfer.file.remove)
 
 
 class BookmarkedSnapshot(msgspec.Struct, frozen=True):
@@ -144,94 +147,98 @@ class BookmarkedSnapshot(msgspec.Struct, frozen=True):
     bookmark: Bookmark
 
 
-class Export:
+class FileExport:
     """One export: a file to which a snapshot is being copied, or has been copied."""
 
-    def __init__(self, snapshot: Snapshot, file: SpoolFile, stop: Stop) -> None:
-        self.file, self.size = file, snapshot.size
-        self._stop, self._copied, self._digest = stop, 0, ""
-        self._error: Error | None = None
-        self._work = asyncio.get_running_loop().create_task(self._copy(snapshot))
+    def __init__(self, snapshot: Snapshot, file: SpoolFile, stop: CancellationToken) -> None:
+        self.file, self.size_bytes = file, snapshot.size_bytes
+        self._stop_signal, self._copied_bytes, self._file_digest = stop, 0, ""
+        self._copy_error: Error | None = None
+        self._copy_task = asyncio.get_running_loop().create_task(self._copy_snapshot(snapshot))
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Always False, because an export is useless once its client has stopped sending requests."""
         return False
 
-    async def part(self, offset: int) -> ExportPart:
+    async def read_part(self, offset: int) -> ExportPart:
         """Return the part of the export file at `offset`, or only the progress if the file is not complete yet.
 
         Raise if copying the snapshot failed.
         """
-        if not self._work.done():
-            await asyncio.wait((self._work,), timeout=limits.TRANSFER_HOLD_SECONDS)
-        if self._error is not None:
-            raise self._error
+        if not self._copy_task.done():
+            await asyncio.wait((self._copy_task,), timeout=limits.TRANSFER_LONG_POLL_SECONDS)
+        if self._copy_error is not None:
+            raise self._copy_error
         data = b""
-        if self._digest:
-            data = await threads.run(self.file.read, offset, limits.TRANSFER_PART_BYTES)
-        return ExportPart(data, self._copied, self._digest)
+        if self._file_digest:
+            data = await threads.run_in_thread(self.file.read, offset, limits.TRANSFER_PART_BYTES)
+        return ExportPart(data, self._copied_bytes, self._file_digest)
 
     async def end(self) -> None:
         """Cancel the copy, and wait until it has stopped."""
-        self._stop.cancel()
-        await asyncio.wait((self._work,))
+        self._stop_signal.cancel()
+        await asyncio.wait((self._copy_task,))
 
-    async def _copy(self, snapshot: Snapshot) -> None:
-        """Copy the snapshot to the export file in a thread. Only `_stop` can end the copy early."""
+    async def _copy_snapshot(self, snapshot: Snapshot) -> None:
+        """Copy the snapshot to the export file in a thread. Only `_stop_signal` can end the copy early."""
         try:
-            await threads.run(snapshot.copy, self.file.path, self._on_progress)
-            self._digest = await threads.run(self.file.digest, self._stop.check)
+            await threads.run_in_thread(snapshot.copy, self.file.path, self._on_progress)
+            self._file_digest = await threads.run_in_thread(
+                self.file.digest, self._stop_signal.raise_if_cancelled_or_expired
+            )
         except Error as error:
-            self._error = error
+            self._copy_error = error
 
     def _on_progress(self, copied: int) -> None:
-        self._stop.check()
-        self._copied = copied
+        self._stop_signal.raise_if_cancelled_or_expired()
+        self._copied_bytes = copied
 
 
-class Exports:
+class ExportRequestHandler:
     """Serves the export requests of one actor. `take` returns the snapshot to export, or raises as a query would."""
 
     def __init__(
         self, owner: str, spool: Spool, take: Callable[[OpenExport], Awaitable[BookmarkedSnapshot]]
     ) -> None:
-        self._spool, self._take = spool, take
-        self._transfers: OpenTransfers[Export] = OpenTransfers(owner)
-        self.any_open = self._transfers.any_open
+        self._file_spool, self._take_snapshot = spool, take
+        self._open_exports: OpenTransfers[FileExport] = OpenTransfers(owner)
+        self.has_open_exports = self._open_exports.has_open_transfers
 
-    def answer(
+    def handle_request(
         self, request: OpenExport | ReadExport | CloseTransfer
     ) -> Coroutine[object, object, TransferOpened | ExportPart | None]:
         """Serve one request of an export."""
         match request:
             case OpenExport():
-                return self._open(request)
+                return self._open_export(request)
             case ReadExport():
-                return self._transfers.get(request.transfer).part(request.offset)
+                return self._open_exports.get(request.transfer_id).read_part(request.offset)
             case CloseTransfer():
-                return self._close(request.transfer)
+                return self._close_export(request.transfer_id)
 
     async def stop(self) -> None:
         """End all exports. Await this before closing the database file."""
-        await self._transfers.stop()
+        await self._open_exports.stop()
 
-    async def _open(self, request: OpenExport) -> TransferOpened:
-        stop = Stop(min(request.seconds, limits.TRANSFER_SECONDS))
-        self._transfers.reserve()
+    async def _open_export(self, request: OpenExport) -> TransferOpened:
+        stop = CancellationToken(min(request.seconds, limits.IMPORT_EXPORT_TIMEOUT_SECONDS))
+        self._open_exports.reserve_slot()
         try:
-            taken = await self._take(request)
+            taken = await self._take_snapshot(request)
             try:
-                file = await threads.run(self._spool.create, taken.snapshot.size, discard=SpoolFile.remove)
+                file = await threads.run_in_thread(
+                    self._file_spool.create, taken.snapshot.size_bytes, discard=SpoolFile.remove
+                )
             except BaseException:  # including a cancellation
                 taken.snapshot.close()
                 raise
         except BaseException:  # including a cancellation
-            self._transfers.release()
+            self._open_exports.release_slot()
             raise
-        export = Export(taken.snapshot, file, stop)
-        return TransferOpened(self._transfers.add(export), export.size, str(taken.bookmark))
+        export = FileExport(taken.snapshot, file, stop)
+        return TransferOpened(self._open_exports.add(export), export.size_bytes, str(taken.bookmark))
 
-    async def _close(self, transfer: str) -> None:
-        if transfer in self._transfers:
-            await asyncio.shield(self._transfers.drop(transfer))
+    async def _close_export(self, transfer: str) -> None:
+        if transfer in self._open_exports:
+            await asyncio.shield(self._open_exports.end_transfer(transfer))

@@ -12,53 +12,59 @@ from raylite.policies import limits
 _TIMER_RESOLUTION_SECONDS: Final = 0.001
 
 
-class LiveQueryBudget:
+class LiveQueryCpuBudget:
     """Limits the CPU time of all live queries in one process, and counts their waiting polls.
 
     After a run, a query pauses until it has earned the CPU time that the run cost. The queries that pause at any moment
     earn `WATCH_CPU_SHARE` in equal parts, so a pause gets shorter as others end (processor sharing).
 
     Attributes:
-        waiters: The number of long polls that wait.
-        pauses: A heap of the pauses, each with the virtual time at which it ends and a number that breaks ties.
+        waiting_poll_count: The number of long polls that wait.
+        pause_heap: A heap of the pauses, each with the virtual time at which it ends and a number that breaks ties.
     """
 
     def __init__(self) -> None:
-        self.waiters = 0
-        self.pauses: list[tuple[float, int, asyncio.Event]] = []
-        self._count = 0
-        self._virtual_seconds = self._virtual_time_updated_at = 0.0
-        self._timer: asyncio.TimerHandle | None = None
+        self.waiting_poll_count = 0
+        self.pause_heap: list[tuple[float, int, asyncio.Event]] = []
+        self._pause_sequence_number = 0
+        self._virtual_time_seconds = self._virtual_time_updated_at = 0.0
+        self._pause_end_timer: asyncio.TimerHandle | None = None
 
-    async def pause(self, cost_seconds: float) -> None:
+    async def pause_for_cpu_cost(self, cost_seconds: float) -> None:
         """Sleep until the live query's share of the CPU has made up for the `cost_seconds` that it just used.
 
         The cost counts even if the sleep is cancelled.
         """
         self._advance_virtual_time()
-        self._count += 1
+        self._pause_sequence_number += 1
         ended = asyncio.Event()
-        heapq.heappush(self.pauses, (self._virtual_seconds + cost_seconds, self._count, ended))
+        heapq.heappush(
+            self.pause_heap, (self._virtual_time_seconds + cost_seconds, self._pause_sequence_number, ended)
+        )
         self._end_due_pauses()
         await ended.wait()
 
     def _advance_virtual_time(self) -> None:
         """Advance the virtual clock by the CPU time that each paused query has been allotted since the last call."""
         now = boottime()
-        if self.pauses:
-            self._virtual_seconds += (
-                (now - self._virtual_time_updated_at) * limits.WATCH_CPU_SHARE / len(self.pauses)
+        if self.pause_heap:
+            self._virtual_time_seconds += (
+                (now - self._virtual_time_updated_at) * limits.WATCH_CPU_SHARE / len(self.pause_heap)
             )
         self._virtual_time_updated_at = now
 
     def _end_due_pauses(self) -> None:
         self._advance_virtual_time()
-        while self.pauses and self.pauses[0][0] <= self._virtual_seconds:
-            heapq.heappop(self.pauses)[2].set()
-        if self._timer is not None:
-            self._timer.cancel()
-        if self.pauses:
-            seconds = (self.pauses[0][0] - self._virtual_seconds) * len(self.pauses) / limits.WATCH_CPU_SHARE
-            self._timer = asyncio.get_running_loop().call_later(
+        while self.pause_heap and self.pause_heap[0][0] <= self._virtual_time_seconds:
+            heapq.heappop(self.pause_heap)[2].set()
+        if self._pause_end_timer is not None:
+            self._pause_end_timer.cancel()
+        if self.pause_heap:
+            seconds = (
+                (self.pause_heap[0][0] - self._virtual_time_seconds)
+                * len(self.pause_heap)
+                / limits.WATCH_CPU_SHARE
+            )
+            self._pause_end_timer = asyncio.get_running_loop().call_later(
                 max(seconds, _TIMER_RESOLUTION_SECONDS), self._end_due_pauses
             )

@@ -15,12 +15,12 @@ import msgspec
 from msgspec.structs import replace
 
 from raylite.actors.core.history import LogHistory
-from raylite.actors.features.live.budget import LiveQueryBudget
+from raylite.actors.features.live.budget import LiveQueryCpuBudget
 from raylite.actors.platform import machine
 from raylite.actors.platform.cancellation import cancel
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.stream.connection import DeferredReply
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -33,26 +33,26 @@ from raylite.policies.query import (
     Query,
     Statement,
     Watch,
-    from_failure,
-    to_failure,
+    error_from_failure,
+    error_to_failure,
 )
 
-Progress = Callable[[], tuple[Bookmark, LogHistory]]
+CommittedPositionGetter = Callable[[], tuple[Bookmark, LogHistory]]
 """A function that returns a committed log position which every later read sees, and the log's history.
 
 It raises if the actor cannot serve reads.
 """
 
-_RUN_OVERHEAD_SECONDS: Final = 0.0003
+_QUERY_OVERHEAD_SECONDS: Final = 0.0003
 """The estimated CPU time that one execution of a live query takes outside SQLite."""
-_ISOLATED_OVERHEAD_SECONDS: Final = 0.002
+_CHILD_PROCESS_OVERHEAD_SECONDS: Final = 0.002
 """The estimated CPU overhead of executing a live query in a child process, which may have to open the database."""
 _RESPONSE_OVERHEAD_SECONDS: Final = 0.0001
 """The estimated CPU time of responding to one long poll and receiving the client's next poll."""
 _QUERY_NUMBER_BYTES: Final = 6
-LINGER_SECONDS: Final = 2.0
+NEXT_POLL_GRACE_SECONDS: Final = 2.0
 """How long a live query is kept after its last long poll, in case a client polls again. Then it is cancelled."""
-SLOW_RUN_SECONDS: Final = 1.0
+SLOW_LIVE_QUERY_SECONDS: Final = 1.0
 """Run time after which a live query counts as slow, and must free its slot among the fast queries."""
 
 
@@ -60,42 +60,42 @@ SLOW_RUN_SECONDS: Final = 1.0
 class _LongPoll:
     """One long poll that waits for a live query's result to change.
 
-    `after` is the latest log position at which the result is known to be unchanged.
+    `unchanged_through_position` is the latest log position at which the result is known to be unchanged.
     """
 
-    after: str
-    bookmark: str
-    digest: bytes
+    unchanged_through_position: str
+    min_bookmark: str
+    last_result_digest: bytes
     response: DeferredReply[Answer | Failure]
 
-    def is_due(self, position: str) -> bool:
+    def needs_result_at(self, position: str) -> bool:
         """Return whether this poll needs the query's result at the log position `position`.
 
         It does if `position` is after that of its last result, and at or after the client's bookmark.
         """
-        return position > self.after and position >= self.bookmark
+        return position > self.unchanged_through_position and position >= self.min_bookmark
 
 
 @dataclass(slots=True, eq=False)
-class _PollGroup:
+class _SameQueryPolls:
     """The long polls that wait for the same live query. The group stays alive between two polls of a client.
 
     Attributes:
-        waiters: The polls, each with the timer that ends it.
-        linger: The timer that ends the group. It runs while there are no polls.
-        due_at: When the query began to wait for a concurrency slot, or None if it is not waiting.
-        is_slow: Whether the query's last execution took `SLOW_RUN_SECONDS` or longer.
+        waiting_polls: The polls, each with the timer that ends it.
+        removal_timer: The timer that ends the group. It runs while there are no polls.
+        waiting_for_slot_since: When the query began to wait for a concurrency slot, or None if it is not waiting.
+        is_query_slow: Whether the query's last execution took `SLOW_LIVE_QUERY_SECONDS` or longer.
     """
 
-    key: bytes
+    encoded_query: bytes
     query: Query
-    task: asyncio.Task[None] = field(init=False)
-    waiters: dict[_LongPoll, asyncio.TimerHandle] = field(default_factory=dict)
-    woken: asyncio.Event = field(default_factory=asyncio.Event)
-    linger: asyncio.TimerHandle | None = None
-    due_at: float | None = None
-    is_slow: bool = False
-    is_pausing: bool = False
+    rerun_task: asyncio.Task[None] = field(init=False)
+    waiting_polls: dict[_LongPoll, asyncio.TimerHandle] = field(default_factory=dict)
+    wake_event: asyncio.Event = field(default_factory=asyncio.Event)
+    removal_timer: asyncio.TimerHandle | None = None
+    waiting_for_slot_since: float | None = None
+    is_query_slow: bool = False
+    is_paused_for_cpu_budget: bool = False
 
 
 @dataclass(slots=True)
@@ -103,23 +103,23 @@ class _LiveQueryRun:
     """One execution of a live query, whose result all waiting polls share.
 
     Attributes:
-        seen: A committed log position that this execution certainly sees.
-        answer: The result or failure, or None if the execution was cancelled and must be repeated.
+        visible_position: A committed log position that this execution certainly sees.
+        response: The result or failure, or None if the execution was cancelled and must be repeated.
     """
 
-    seen: str
-    answer: Answer | Failure | None = None
+    visible_position: str
+    response: Answer | Failure | None = None
     seconds: float = 0.0
 
 
-class _QueryLanes:
+class _LiveQuerySemaphores:
     """Two semaphores that limit how many fast and how many slow live queries run at once, to `width` each."""
 
     def __init__(self, width: int) -> None:
-        self.fast, self.slow = asyncio.Semaphore(width), asyncio.Semaphore(width)
+        self.fast_queries, self.slow_queries = asyncio.Semaphore(width), asyncio.Semaphore(width)
 
 
-class LongPolls:
+class LongPollServer:
     """Serves the long polls of one primary or replica, which creates this object when the first poll arrives.
 
     Each group counts as work in `idleness`, so a database with a waiting client is neither hibernated nor evicted.
@@ -127,78 +127,85 @@ class LongPolls:
 
     def __init__(
         self,
-        service: Service,
-        budget: LiveQueryBudget,
-        progress: Progress,
+        service: ActorService,
+        budget: LiveQueryCpuBudget,
+        progress: CommittedPositionGetter,
         idleness: IdleTimer,
         *,
         primary: bool,
     ) -> None:
-        self._service, self._get_commit_progress, self._is_primary = service, progress, primary
-        self._budget, self._idle_timer, self._loop = budget, idleness, asyncio.get_running_loop()
-        self._groups: dict[bytes, _PollGroup] = {}
-        self._groups_awaiting_commit: dict[_PollGroup, None] = {}
-        self._count = 0
+        self._actor_service, self._get_committed_position, self._is_primary = service, progress, primary
+        self._cpu_budget, self._idle_timer, self._loop = budget, idleness, asyncio.get_running_loop()
+        self._polls_by_query: dict[bytes, _SameQueryPolls] = {}
+        self._groups_awaiting_commit: dict[_SameQueryPolls, None] = {}
+        self._waiting_poll_count = 0
         # Read-only tokens have their own slots, so that their queries cannot delay other clients.
-        self._lanes = {False: _QueryLanes(limits.WATCH_CONNECTIONS), True: _QueryLanes(1)}
+        self._semaphores_by_read_only = {
+            False: _LiveQuerySemaphores(limits.WATCH_CONNECTIONS),
+            True: _LiveQuerySemaphores(1),
+        }
 
     def __len__(self) -> int:
-        return self._count
+        return self._waiting_poll_count
 
     def submit(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
         """Start a poll and return its future response. Raises if the actor cannot serve it."""
-        position, history = self._get_commit_progress()
+        position, history = self._get_committed_position()
         for encoded in filter(None, (watch.after, query.bookmark)):
             history.check_same_database(bookmark := Bookmark.parse(encoded))
-            if history.covers(bookmark):
-                history.check(bookmark)
+            if history.reaches_position(bookmark):
+                history.check_bookmark(bookmark)
         if query.statements and not watch.after:
             return self._run_first_poll(query, watch, str(position))
         waiter = _LongPoll(watch.after, query.bookmark, watch.digest, DeferredReply(loop=self._loop))
-        is_due = waiter.is_due(str(position))
+        is_due = waiter.needs_result_at(str(position))
         if (
             is_due and not query.statements
         ):  # the timer of a short wait could fire before the group's task runs
-            waiter.response.resolve(self._empty_answer(str(position), str(position)))
+            waiter.response.resolve(self._build_empty_response(str(position), str(position)))
             return waiter.response
-        self._check_limits()
+        self._check_poll_limits()
         shared = Query(
             query.database, query.mode, query.statements, "", watch.run_seconds, dialect=query.dialect,
             only_reads=query.only_reads, recalls=query.recalls,
         )  # fmt: skip
         key = msgspec.msgpack.encode(shared)  # Python's own comparison would confuse 1 and 1.0
-        if (group := self._groups.get(key)) is None:
-            group = self._groups[key] = _PollGroup(key, shared)
-            group.task = self._service.spawn(self._serve(group))
-            self._idle_timer.add(1)
-        if group.linger is not None:
-            group.linger.cancel()
-            group.linger = None
-        seconds = max(0.0, min(limits.WATCH_POLL_SECONDS, watch.wait_seconds, query.seconds))
-        group.waiters[waiter] = self._loop.call_later(seconds, self._expire, group, waiter)
-        self._count += 1
-        self._budget.waiters += 1
-        if is_due or len(group.waiters) == 1:
-            group.woken.set()
+        if (group := self._polls_by_query.get(key)) is None:
+            group = self._polls_by_query[key] = _SameQueryPolls(key, shared)
+            group.rerun_task = self._actor_service.spawn(self._serve_poll_group(group))
+            self._idle_timer.add_operations(1)
+        if group.removal_timer is not None:
+            group.removal_timer.cancel()
+            group.removal_timer = None
+        seconds = max(0.0, min(limits.LIVE_QUERY_LONG_POLL_SECONDS, watch.wait_seconds, query.seconds))
+        group.waiting_polls[waiter] = self._loop.call_later(seconds, self._on_poll_timeout, group, waiter)
+        self._waiting_poll_count += 1
+        self._cpu_budget.waiting_poll_count += 1
+        if is_due or len(group.waiting_polls) == 1:
+            group.wake_event.set()
         return waiter.response
 
-    def committed(self) -> None:
+    def on_commit(self) -> None:
         """Wake the queries that wait for a commit, because readers now see a new one."""
         if self._groups_awaiting_commit:
             sleeping, self._groups_awaiting_commit = self._groups_awaiting_commit, {}
             for group in sleeping:
-                group.woken.set()
+                group.wake_event.set()
 
     def stop(self) -> None:
         """Fail all polls, so that their clients move to another actor."""
-        for group in [*self._groups.values()]:
-            self._fail_group(group, Unreachable(self._service.name, "the actor has stopped"))
-            self._remove_group(group)
+        for group in [*self._polls_by_query.values()]:
+            self._fail_poll_group(group, Unreachable(self._actor_service.name, "the actor has stopped"))
+            self._remove_poll_group(group)
 
-    def _check_limits(self) -> None:
+    def _check_poll_limits(self) -> None:
         for count, limit, where in (
-            (self._count, limits.WATCHERS, self._service.name),
-            (self._budget.waiters, limits.HOST_WATCHERS, f"the host of {self._service.name}"),
+            (self._waiting_poll_count, limits.WATCHERS, self._actor_service.name),
+            (
+                self._cpu_budget.waiting_poll_count,
+                limits.HOST_WATCHERS,
+                f"the host of {self._actor_service.name}",
+            ),
         ):
             if count >= limit:
                 what = f"{where} has reached its limit of {limit:,} waiting live queries and change feeds"
@@ -209,213 +216,233 @@ class LongPolls:
 
         The result is then as fresh as that of any other read.
         """
-        answer = await self._read(replace(query, watch=None, seconds=min(query.seconds, watch.run_seconds)))
+        answer = await self._run_read_query(
+            replace(query, watch=None, seconds=min(query.seconds, watch.run_seconds))
+        )
         if isinstance(answer, Failure):
             return answer
         is_known = bool(watch.digest) and results_digest(answer.results) == watch.digest
         return replace(answer, results=[] if is_known else answer.results, seen=max(position, query.bookmark))
 
-    async def _serve(self, group: _PollGroup) -> None:
-        """Rerun a poll group's live query after each commit, until `_remove_group` cancels this task."""
+    async def _serve_poll_group(self, group: _SameQueryPolls) -> None:
+        """Rerun a poll group's live query after each commit, until `_remove_poll_group` cancels this task."""
         while True:
             await _wait_for_poll(group)
             try:
-                await self._step(group)
+                await self._serve_due_polls(group)
             except Error as error:
-                self._fail_group(group, error)
+                self._fail_poll_group(group, error)
 
-    async def _step(self, group: _PollGroup) -> None:
-        position = str(self._get_commit_progress()[0])
-        due = [one for one in group.waiters if one.is_due(position)]
+    async def _serve_due_polls(self, group: _SameQueryPolls) -> None:
+        position = str(self._get_committed_position()[0])
+        due = [one for one in group.waiting_polls if one.needs_result_at(position)]
         if not due:
-            self._groups_awaiting_commit[group] = group.due_at = None
-            group.woken.clear()
-            await group.woken.wait()
+            self._groups_awaiting_commit[group] = group.waiting_for_slot_since = None
+            group.wake_event.clear()
+            await group.wake_event.wait()
         elif not group.query.statements:
             for waiter in due:
-                self._respond(group, waiter, self._empty_answer(position, position))
+                self._respond(group, waiter, self._build_empty_response(position, position))
         else:
             run = await self._rerun_query(group, position)
             await _wait_for_poll(group)  # the run may have ended between two polls
-            group.is_pausing = True
-            await self._budget.pause(self._deliver(group, run))
-            group.is_pausing = False
+            group.is_paused_for_cpu_budget = True
+            await self._cpu_budget.pause_for_cpu_cost(self._deliver_result(group, run))
+            group.is_paused_for_cpu_budget = False
 
-    async def _rerun_query(self, group: _PollGroup, position: str) -> _LiveQueryRun:
+    async def _rerun_query(self, group: _SameQueryPolls, position: str) -> _LiveQueryRun:
         """Run a group's live query once a concurrency slot is free. Fail it if the wait exceeds its timeout."""
-        lanes, seconds = self._lanes[group.query.only_reads], group.query.seconds
-        due_at = group.due_at = group.due_at or boottime()
+        semaphores, seconds = self._semaphores_by_read_only[group.query.only_reads], group.query.seconds
+        due_at = group.waiting_for_slot_since = group.waiting_for_slot_since or boottime()
         waited = boottime() - due_at
         # A busy machine can make a fast query look slow, so it tries for a fast slot again at growing intervals.
-        if group.is_slow and await _acquire_lane(
-            lanes.slow, min(max(waited, SLOW_RUN_SECONDS), seconds - waited)
+        if group.is_query_slow and await _acquire_with_timeout(
+            semaphores.slow_queries, min(max(waited, SLOW_LIVE_QUERY_SECONDS), seconds - waited)
         ):
-            run = await self._run_in_lane(group, lanes, lanes.slow)
-        elif (left := due_at + seconds - boottime()) > 0 and await _acquire_lane(lanes.fast, left):
-            run = await self._run_in_lane(group, lanes, lanes.fast)
+            run = await self._run_query_in_slot(group, semaphores, semaphores.slow_queries)
+        elif (left := due_at + seconds - boottime()) > 0 and await _acquire_with_timeout(
+            semaphores.fast_queries, left
+        ):
+            run = await self._run_query_in_slot(group, semaphores, semaphores.fast_queries)
         else:
-            run, group.is_slow = (
-                _LiveQueryRun(position, _lane_timeout_failure(boottime() - due_at, seconds)),
+            run, group.is_query_slow = (
+                _LiveQueryRun(position, _slot_timeout_failure(boottime() - due_at, seconds)),
                 False,
             )
-        is_overloaded = isinstance(run.answer, Failure) and run.answer.error == Overloaded.__name__
+        is_overloaded = isinstance(run.response, Failure) and run.response.error == Overloaded.__name__
         if is_overloaded and run.seconds >= seconds / 2:  # a timeout in the read queue, not a rejection
-            run = _LiveQueryRun(run.seen, _lane_timeout_failure(boottime() - due_at, seconds))
-        if run.answer is not None or not group.is_slow:
-            group.due_at = None
+            run = _LiveQueryRun(run.visible_position, _slot_timeout_failure(boottime() - due_at, seconds))
+        if run.response is not None or not group.is_query_slow:
+            group.waiting_for_slot_since = None
         return run
 
-    async def _run_in_lane(
-        self, group: _PollGroup, lanes: _QueryLanes, lane: asyncio.Semaphore
+    async def _run_query_in_slot(
+        self, group: _SameQueryPolls, semaphores: _LiveQuerySemaphores, slots: asyncio.Semaphore
     ) -> _LiveQueryRun:
         """Run a live query, and release the concurrency slot that the caller acquired.
 
         A query that turns out to be slow moves to a slot for slow queries, or is cancelled if none is free.
         """
-        number = int.from_bytes(machine.here.token(_QUERY_NUMBER_BYTES))
+        number = int.from_bytes(machine.current_machine.secure_random_bytes(_QUERY_NUMBER_BYTES))
         reading: asyncio.Task[None] | None = None
         try:
-            if group.query.only_reads and lane is lanes.fast and lanes.slow.locked():
+            if (
+                group.query.only_reads
+                and slots is semaphores.fast_queries
+                and semaphores.slow_queries.locked()
+            ):
                 # A cancellation kills the child process. The start of the next one must not make this run look slow.
-                await self._read(replace(group.query, statements=(Statement("SELECT 1"),)))
+                await self._run_read_query(replace(group.query, statements=(Statement("SELECT 1"),)))
             # A response's bookmark can be newer than what the read saw, so only the position before it is certain.
-            run, began = _LiveQueryRun(str(self._get_commit_progress()[0])), boottime()
+            run, began = _LiveQueryRun(str(self._get_committed_position()[0])), boottime()
 
             async def read() -> None:
-                run.answer = await self._read(replace(group.query, bookmark=run.seen, number=number))
+                run.response = await self._run_read_query(
+                    replace(group.query, bookmark=run.visible_position, number=number)
+                )
                 run.seconds = boottime() - began
 
-            reading = self._service.spawn(read())
-            await asyncio.wait([reading], timeout=SLOW_RUN_SECONDS)
-            group.is_slow = not reading.done()
-            if group.is_slow and lane is lanes.fast:
-                if lanes.slow.locked():
-                    return _LiveQueryRun(run.seen, None, boottime() - began)
-                await lanes.slow.acquire()
-                lane.release()
-                lane = lanes.slow
-            if not await _wait_for_run_while_needed(group, reading, run.seen):
-                group.is_slow = False  # the statement may be fast in the newer state
-                return _LiveQueryRun(run.seen)
+            reading = self._actor_service.spawn(read())
+            await asyncio.wait([reading], timeout=SLOW_LIVE_QUERY_SECONDS)
+            group.is_query_slow = not reading.done()
+            if group.is_query_slow and slots is semaphores.fast_queries:
+                if semaphores.slow_queries.locked():
+                    return _LiveQueryRun(run.visible_position, None, boottime() - began)
+                await semaphores.slow_queries.acquire()
+                slots.release()
+                slots = semaphores.slow_queries
+            if not await _wait_for_query_while_needed(group, reading, run.visible_position):
+                group.is_query_slow = False  # the statement may be fast in the newer state
+                return _LiveQueryRun(run.visible_position)
             return run
         finally:
-            lane.release()
+            slots.release()
             if reading is not None and not reading.done():
                 cancel(number)
 
-    def _deliver(self, group: _PollGroup, run: _LiveQueryRun) -> float:
+    def _deliver_result(self, group: _SameQueryPolls, run: _LiveQueryRun) -> float:
         """Send a live query's new result to the polls that have a different one. Return the CPU cost in seconds."""
-        answer, digest, began = run.answer, None, boottime()
+        answer, digest, began = run.response, None, boottime()
         if answer is None:
             return run.seconds
         # The elapsed time would include waits for a quorum, so it counts only if the statement itself failed.
-        cost_seconds = _ISOLATED_OVERHEAD_SECONDS if group.query.only_reads else _RUN_OVERHEAD_SECONDS
+        cost_seconds = _CHILD_PROCESS_OVERHEAD_SECONDS if group.query.only_reads else _QUERY_OVERHEAD_SECONDS
         if isinstance(answer, Answer):
-            answer, digest = replace(answer, seen=run.seen), results_digest(answer.results)
+            answer, digest = replace(answer, seen=run.visible_position), results_digest(answer.results)
             cost_seconds += sum(one.meta.duration_ms for one in answer.results) / 1000
-        elif isinstance(from_failure(answer), Invalid):
+        elif isinstance(error_from_failure(answer), Invalid):
             cost_seconds += run.seconds
-        for waiter in [one for one in group.waiters if one.is_due(run.seen)]:
-            if waiter.digest == digest:
-                waiter.after = run.seen
+        for waiter in [one for one in group.waiting_polls if one.needs_result_at(run.visible_position)]:
+            if waiter.last_result_digest == digest:
+                waiter.unchanged_through_position = run.visible_position
             else:
                 self._respond(group, waiter, answer)
                 cost_seconds += _RESPONSE_OVERHEAD_SECONDS
         return cost_seconds + boottime() - began
 
-    async def _read(self, query: Query) -> Answer | Failure:
+    async def _run_read_query(self, query: Query) -> Answer | Failure:
         try:
-            response = self._service.handle(None, replace(query, expect_read=True))
+            response = self._actor_service.handle_request(None, replace(query, expect_read=True))
             answer = await response if isinstance(response, Awaitable) else response
         except Error as error:
-            return to_failure(error)
+            return error_to_failure(error)
         assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
         if answer == NEEDS_WRITER:
-            return to_failure(NotAllowed("watching a statement that writes", "Watch a SELECT statement."))
+            return error_to_failure(
+                NotAllowed("watching a statement that writes", "Watch a SELECT statement.")
+            )
         return answer
 
-    def _empty_answer(self, bookmark: str, seen: str) -> Answer:
-        service = self._service
+    def _build_empty_response(self, bookmark: str, seen: str) -> Answer:
+        service = self._actor_service
         return Answer([], bookmark, service.name, service.region, self._is_primary, False, seen=seen)
 
-    def _expire(self, group: _PollGroup, waiter: _LongPoll) -> None:
+    def _on_poll_timeout(self, group: _SameQueryPolls, waiter: _LongPoll) -> None:
         """Respond without results to a poll that has timed out.
 
         If the response's bookmark is after its `seen`, the client knows that the query has yet to run again.
         """
         try:
             self._respond(
-                group, waiter, self._empty_answer(str(self._get_commit_progress()[0]), waiter.after)
+                group,
+                waiter,
+                self._build_empty_response(
+                    str(self._get_committed_position()[0]), waiter.unchanged_through_position
+                ),
             )
         except Error as error:
-            self._respond(group, waiter, to_failure(error))
+            self._respond(group, waiter, error_to_failure(error))
 
-    def _fail_group(self, group: _PollGroup, error: Error) -> None:
-        for waiter in [*group.waiters]:
-            self._respond(group, waiter, to_failure(error))
+    def _fail_poll_group(self, group: _SameQueryPolls, error: Error) -> None:
+        for waiter in [*group.waiting_polls]:
+            self._respond(group, waiter, error_to_failure(error))
 
-    def _respond(self, group: _PollGroup, waiter: _LongPoll, answer: Answer | Failure) -> None:
-        if (timer := group.waiters.pop(waiter, None)) is None:
+    def _respond(self, group: _SameQueryPolls, waiter: _LongPoll, answer: Answer | Failure) -> None:
+        if (timer := group.waiting_polls.pop(waiter, None)) is None:
             return
         timer.cancel()
-        self._count -= 1
-        self._budget.waiters -= 1
-        if not group.waiters:
-            self._start_linger_timer(group)
+        self._waiting_poll_count -= 1
+        self._cpu_budget.waiting_poll_count -= 1
+        if not group.waiting_polls:
+            self._start_group_removal_timer(group)
         waiter.response.resolve(answer)
 
-    def _start_linger_timer(self, group: _PollGroup) -> None:
-        group.linger = self._loop.call_later(LINGER_SECONDS, self._on_linger_timeout, group)
+    def _start_group_removal_timer(self, group: _SameQueryPolls) -> None:
+        group.removal_timer = self._loop.call_later(
+            NEXT_POLL_GRACE_SECONDS, self._on_group_removal_timeout, group
+        )
 
-    def _on_linger_timeout(self, group: _PollGroup) -> None:
-        if group.is_pausing:  # a client must not avoid the pause by polling later
-            self._start_linger_timer(group)
+    def _on_group_removal_timeout(self, group: _SameQueryPolls) -> None:
+        if group.is_paused_for_cpu_budget:  # a client must not avoid the pause by polling later
+            self._start_group_removal_timer(group)
         else:
-            self._remove_group(group)
+            self._remove_poll_group(group)
 
-    def _remove_group(self, group: _PollGroup) -> None:
+    def _remove_poll_group(self, group: _SameQueryPolls) -> None:
         """Remove a group that has no waiting polls, and cancel its live query if that is running."""
-        if group.linger is not None:
-            group.linger.cancel()
-        group.task.cancel()
-        del self._groups[group.key]
+        if group.removal_timer is not None:
+            group.removal_timer.cancel()
+        group.rerun_task.cancel()
+        del self._polls_by_query[group.encoded_query]
         self._groups_awaiting_commit.pop(group, None)
-        self._idle_timer.add(-1)
+        self._idle_timer.add_operations(-1)
 
 
-async def _acquire_lane(lane: asyncio.Semaphore, seconds: float) -> bool:
+async def _acquire_with_timeout(slots: asyncio.Semaphore, seconds: float) -> bool:
     try:
         async with asyncio.timeout(seconds):
-            return await lane.acquire()
+            return await slots.acquire()
     except TimeoutError:
         return False
 
 
-async def _wait_for_poll(group: _PollGroup) -> None:
-    while not group.waiters:
-        group.woken.clear()
-        await group.woken.wait()
+async def _wait_for_poll(group: _SameQueryPolls) -> None:
+    while not group.waiting_polls:
+        group.wake_event.clear()
+        await group.wake_event.wait()
 
 
-async def _wait_for_run_while_needed(group: _PollGroup, reading: asyncio.Task[None], seen: str) -> bool:
+async def _wait_for_query_while_needed(
+    group: _SameQueryPolls, reading: asyncio.Task[None], seen: str
+) -> bool:
     """Wait for a running live query to finish.
 
     Return False early if all remaining polls need a newer database state than the query sees.
     """
     misses = 0
     while not reading.done():
-        misses = 0 if any(one.is_due(seen) for one in group.waiters) else misses + 1
+        misses = 0 if any(one.needs_result_at(seen) for one in group.waiting_polls) else misses + 1
         if misses > 1:  # one miss may be the gap between two polls
             return False
-        await asyncio.wait([reading], timeout=LINGER_SECONDS)
+        await asyncio.wait([reading], timeout=NEXT_POLL_GRACE_SECONDS)
     return True
 
 
-def _lane_timeout_failure(waited: float, seconds: float) -> Failure:
+def _slot_timeout_failure(waited: float, seconds: float) -> Failure:
     """Return the failure for a live query that timed out before it ran.
 
     It is not an `Overloaded`, because clients would retry that.
     """
     advice = "Other slow queries kept it from running. See `raylite queries`, or set a longer timeout."
     what = "the live query's wait for a read connection"
-    return to_failure(LimitExceeded(what, round(waited, 3), round(seconds, 3), "seconds", advice))
+    return error_to_failure(LimitExceeded(what, round(waited, 3), round(seconds, 3), "seconds", advice))

@@ -10,10 +10,10 @@ from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.policies import limits
 from raylite.policies.features.vectors import (
     DISTANCE_FUNCTIONS,
-    REQUESTS_TABLE,
+    INDEX_REQUESTS_TABLE,
     VECTOR_OBJECT_PREFIX,
-    IndexRequest,
     VectorIndex,
+    VectorIndexRequest,
 )
 
 BUILDS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}builds"
@@ -25,21 +25,22 @@ CREATE_CATALOG_SQL: Final = f"""
 _BUILD_COLUMNS_SQL: Final = (
     "b.id, metric, dimensions, trained_rows, probes, oversampling, recall, next_rowid, problem"
 )
-_ANCHOR_INDEX_NAME_SQL: Final = f"'{VECTOR_OBJECT_PREFIX}' || b.id || '_anchor'"
+_COLUMN_TRACKING_INDEX_NAME_SQL: Final = f"'{VECTOR_OBJECT_PREFIX}' || b.id || '_anchor'"
 _ALL_BUILDS_SQL: Final = f"""
     SELECT {_BUILD_COLUMNS_SQL}, ifnull(s.tbl_name, ''),
-    ifnull((SELECT name FROM pragma_index_info({_ANCHOR_INDEX_NAME_SQL})), '')
+    ifnull((SELECT name FROM pragma_index_info({_COLUMN_TRACKING_INDEX_NAME_SQL})), '')
     FROM {BUILDS_TABLE} AS b LEFT JOIN sqlite_schema AS s ON s.type = 'index'
-    AND s.name = {_ANCHOR_INDEX_NAME_SQL} ORDER BY b.id"""
+    AND s.name = {_COLUMN_TRACKING_INDEX_NAME_SQL} ORDER BY b.id"""
 _BUILDS_OF_COLUMN_SQL: Final = f"""
     SELECT {_BUILD_COLUMNS_SQL}, ?1, c.name
     FROM pragma_index_list(?1) AS i CROSS JOIN {BUILDS_TABLE} AS b CROSS JOIN pragma_index_info(i.name) AS c
-    WHERE i.name = {_ANCHOR_INDEX_NAME_SQL} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
-_REQUEST_COLUMNS_SQL: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
+    WHERE i.name = {_COLUMN_TRACKING_INDEX_NAME_SQL} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
+_INDEX_REQUEST_COLUMNS_SQL: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
     dimensions + 0, trained_rows + 0, probes + 0, oversampling + 0, recall + 0.0"""
 """The SQL that selects an index request's columns. The casts avoid the decoding of text that is not UTF-8."""
-_REQUEST_FOR_COLUMN_SQL: Final = (
-    f"SELECT {_REQUEST_COLUMNS_SQL}, NULL FROM {REQUESTS_TABLE} WHERE table_name = ? AND column_name = ?"
+_INDEX_REQUEST_FOR_COLUMN_SQL: Final = (
+    f"SELECT {_INDEX_REQUEST_COLUMNS_SQL}, NULL FROM {INDEX_REQUESTS_TABLE} "
+    "WHERE table_name = ? AND column_name = ?"
 )
 _TABLE_EXISTS_SQL: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?"
 
@@ -51,18 +52,18 @@ class IndexBuild(msgspec.Struct, frozen=True):
     therefore follow a rename, and are empty once the table has been dropped.
 
     Attributes:
-        next_rowid: The rows from this one on are not indexed yet. None once the build is complete.
+        first_unindexed_rowid: The rows from this one on are not indexed yet. None once the build is complete.
     """
 
     id: int
     metric: str
     dimensions: int
     trained_rows: int
-    probes: int
+    probed_bucket_count: int
     oversampling: int
     recall: float
-    next_rowid: int | None
-    problem: str
+    first_unindexed_rowid: int | None
+    unusable_reason: str
     table: str
     column: str
 
@@ -72,7 +73,7 @@ class IndexBuild(msgspec.Struct, frozen=True):
         return f"{VECTOR_OBJECT_PREFIX}{self.id}"
 
     @property
-    def pending(self) -> str:
+    def pending_rows_table(self) -> str:
         """The name of the table with the rowids whose entries in the vec1 table are out of date."""
         return f"{self.name}_pending"
 
@@ -82,11 +83,11 @@ def has_table(connection: Connection, name: str) -> bool:
     return bool(list(connection.execute(_TABLE_EXISTS_SQL, (name,), can_cache=False)))
 
 
-def builds(connection: Connection) -> list[IndexBuild]:
+def read_index_builds(connection: Connection) -> list[IndexBuild]:
     """Return all versions of all vector indexes, the oldest first."""
     if not has_table(connection, BUILDS_TABLE):
         return []
-    return [_build_from_row(row) for row in connection.execute(_ALL_BUILDS_SQL, can_cache=False)]
+    return [_index_build_from_row(row) for row in connection.execute(_ALL_BUILDS_SQL, can_cache=False)]
 
 
 def read_column_builds(connection: Connection, table: str, column: str) -> list[IndexBuild]:
@@ -94,63 +95,70 @@ def read_column_builds(connection: Connection, table: str, column: str) -> list[
 
     Raise `apsw.SQLError` if the database has no vector index.
     """
-    return [_build_from_row(row) for row in connection.execute(_BUILDS_OF_COLUMN_SQL, (table, column))]
+    return [_index_build_from_row(row) for row in connection.execute(_BUILDS_OF_COLUMN_SQL, (table, column))]
 
 
-def _build_from_row(row: Row) -> IndexBuild:
+def _index_build_from_row(row: Row) -> IndexBuild:
     return msgspec.convert(dict(zip(IndexBuild.__struct_fields__, row, strict=True)), IndexBuild)
 
 
-def request_from_build(connection: Connection, build: IndexBuild, *, with_model: bool = True) -> IndexRequest:
-    """Return an `IndexRequest` that would create the same vector index as `build`."""
+def index_request_from_build(
+    connection: Connection, build: IndexBuild, *, with_model: bool = True
+) -> VectorIndexRequest:
+    """Return an `VectorIndexRequest` that would create the same vector index as `build`."""
     models = (
         connection.execute(f"SELECT model FROM {MODELS_TABLE} WHERE id = ?", (build.id,))
         if with_model
         else ()
     )
     model = next((one for (one,) in list(models) if isinstance(one, bytes)), None)
-    return IndexRequest(
-        build.table, build.column, build.metric, build.dimensions, build.trained_rows, build.probes,
+    return VectorIndexRequest(
+        build.table, build.column, build.metric, build.dimensions, build.trained_rows, build.probed_bucket_count,
         build.oversampling, build.recall, model,
     )  # fmt: skip
 
 
-def requests(
+def read_index_requests(
     connection: Connection, *, with_models: bool = True, limit: int = -1
-) -> list[IndexRequest | None]:
+) -> list[VectorIndexRequest | None]:
     """Return the queued requests to create or drop vector indexes, the oldest first.
 
     Any client that can write can add a request, so it may be malformed. Such a request is returned as None.
     """
-    if not has_table(connection, REQUESTS_TABLE):
+    if not has_table(connection, INDEX_REQUESTS_TABLE):
         return []
     model = "CAST(model AS BLOB)" if with_models else "NULL"
-    sql = f"SELECT {_REQUEST_COLUMNS_SQL}, {model} FROM {REQUESTS_TABLE} ORDER BY rowid LIMIT {limit}"
-    return [_request_from_row(row) for row in connection.execute(sql, can_cache=False)]
+    sql = f"SELECT {_INDEX_REQUEST_COLUMNS_SQL}, {model} FROM {INDEX_REQUESTS_TABLE} ORDER BY rowid LIMIT {limit}"
+    return [_index_request_from_row(row) for row in connection.execute(sql, can_cache=False)]
 
 
-def find_column_request(connection: Connection, table: str, column: str) -> IndexRequest | None:
+def find_index_request_for_column(
+    connection: Connection, table: str, column: str
+) -> VectorIndexRequest | None:
     """Return the queued request to create a column's vector index, without its trained model.
 
     Raises:
         apsw.SQLError: The database has no table of requests.
     """
-    found = [_request_from_row(row) for row in connection.execute(_REQUEST_FOR_COLUMN_SQL, (table, column))]
+    found = [
+        _index_request_from_row(row)
+        for row in connection.execute(_INDEX_REQUEST_FOR_COLUMN_SQL, (table, column))
+    ]
     return next((one for one in found if one is not None and one.dimensions), None)
 
 
-def _request_from_row(row: Row) -> IndexRequest | None:
+def _index_request_from_row(row: Row) -> VectorIndexRequest | None:
     try:
         texts = [one.decode() if isinstance(one, bytes) else one for one in row[:3]]
-        fields = dict(zip(IndexRequest.__struct_fields__, (*texts, *row[3:]), strict=True))
-        request = msgspec.convert(fields, IndexRequest)
+        fields = dict(zip(VectorIndexRequest.__struct_fields__, (*texts, *row[3:]), strict=True))
+        request = msgspec.convert(fields, VectorIndexRequest)
     except (UnicodeDecodeError, msgspec.ValidationError):
         return None
     is_valid = request.metric in DISTANCE_FUNCTIONS and 0 <= request.dimensions <= limits.VECTOR_DIMENSIONS
     return request if is_valid and 0 <= request.recall <= 1 else None
 
 
-def column_key(one: IndexBuild | IndexRequest | VectorIndex) -> tuple[bytes, bytes]:
+def case_folded_column_key(one: IndexBuild | VectorIndexRequest | VectorIndex) -> tuple[bytes, bytes]:
     """Return the names of the table and the column in the form in which SQLite compares them."""
     return one.table.encode().lower(), one.column.encode().lower()
 
@@ -158,18 +166,18 @@ def column_key(one: IndexBuild | IndexRequest | VectorIndex) -> tuple[bytes, byt
 def describe_indexes(connection: Connection) -> list[VectorIndex]:
     """Describe the newest version of each vector index. An index that is only requested counts as being built."""
     found = {
-        column_key(one): VectorIndex(
+        case_folded_column_key(one): VectorIndex(
             one.table, one.column, one.metric, one.dimensions, one.trained_rows, one.recall,
-            one.next_rowid is not None, one.problem,
+            one.first_unindexed_rowid is not None, one.unusable_reason,
         )
-        for one in builds(connection)
+        for one in read_index_builds(connection)
         if one.table
     }  # fmt: skip
-    for one in filter(None, requests(connection, with_models=False)):
+    for one in filter(None, read_index_requests(connection, with_models=False)):
         if one.dimensions:
-            found[column_key(one)] = VectorIndex(
+            found[case_folded_column_key(one)] = VectorIndex(
                 one.table, one.column, one.metric, one.dimensions, one.trained_rows, one.recall, building=True
             )
-        elif (dropped := found.get(column_key(one))) is not None:
-            found[column_key(one)] = msgspec.structs.replace(dropped, building=True)
+        elif (dropped := found.get(case_folded_column_key(one))) is not None:
+            found[case_folded_column_key(one)] = msgspec.structs.replace(dropped, building=True)
     return [found[key] for key in sorted(found)]

@@ -14,8 +14,8 @@ from raylite.actors.features.vectors.indexer import VectorIndexer
 from raylite.actors.sqlite.authorizer import changes_triggers
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import QUERY_ERRORS
-from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.extension import Extension
+from raylite.actors.sqlite.execution import ExecutionResult
+from raylite.actors.sqlite.extension import EngineExtension
 from raylite.policies.errors import Error
 from raylite.policies.features.vectors import VECTOR_OBJECT_PREFIX
 from raylite.policies.sql.tokens import first_word
@@ -23,34 +23,34 @@ from raylite.policies.sql.tokens import first_word
 _ALTER_OR_TRIGGER_PATTERN: Final = re.compile("ALTER|TRIGGER", re.IGNORECASE)
 
 
-class VectorExtension(Extension):
+class VectorExtension(EngineExtension):
     """The vector functions and the vector indexer of a write connection.
 
     Attributes:
-        is_due: Whether the indexer may have work. The event loop reads it between the writer's jobs.
+        has_indexing_work: Whether the indexer may have work. The event loop reads it between the writer's jobs.
     """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._bypass_authorizer = VectorFunctions(engine, self._request_indexing).bypass_authorizer
-        self.is_due = self._may_have_indexes = False
+        self.has_indexing_work = self._may_have_indexes = False
 
-    def run_index_step(self, seconds: float, refusal: Error | None) -> Execution:
-        """Run one step of the indexer in its own transaction. Set `is_due` if more work remains."""
-        connection, state = self._engine.connection, (self.is_due, self._may_have_indexes)
+    def run_index_step(self, seconds: float, refusal: Error | None) -> ExecutionResult:
+        """Run one step of the indexer in its own transaction. Set `has_indexing_work` if more work remains."""
+        connection, state = self._engine.connection, (self.has_indexing_work, self._may_have_indexes)
 
         def step() -> None:
             nonlocal state
             row_id = connection.last_insert_rowid()
             try:
                 with self._bypass_authorizer():
-                    state = self._indexer.step(), self._indexer.has_catalog()
+                    state = self._indexer.run_maintenance_step(), self._indexer.has_catalog_tables()
             finally:
                 connection.set_last_insert_rowid(row_id)
 
         execution = self._engine.execute_job(step, seconds, refusal)
         if execution.error is None:
-            self.is_due, self._may_have_indexes = state
+            self.has_indexing_work, self._may_have_indexes = state
         return execution
 
     def on_open(self) -> None:
@@ -58,38 +58,38 @@ class VectorExtension(Extension):
         self._indexer = VectorIndexer(self._engine.connection)
         try:
             with self._bypass_authorizer():
-                self._may_have_indexes = self.is_due = self._indexer.has_catalog()
+                self._may_have_indexes = self.has_indexing_work = self._indexer.has_catalog_tables()
         except QUERY_ERRORS:  # the first step looks again, and reports an error that persists
-            self.is_due = True
+            self.has_indexing_work = True
 
     def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
         """Schedule the indexer if the statement requests a vector index, or is a schema change that can affect one."""
         if VECTOR_OBJECT_PREFIX not in sql.lower():
-            self.is_due = self.is_due or self._may_have_indexes
+            self.has_indexing_work = self.has_indexing_work or self._may_have_indexes
         elif not cursor.is_readonly:
-            self._may_have_indexes = self.is_due = True
+            self._may_have_indexes = self.has_indexing_work = True
 
-    def should_watch_statement(self, sql: str) -> bool:
+    def should_wrap_statement(self, sql: str) -> bool:
         """Return whether the statement can make the triggers of an index outdated."""
         return self._may_have_indexes and (first_word(sql) == "ALTER" or changes_triggers(sql))
 
-    def should_watch_script(self, sql: str) -> bool:
+    def should_wrap_script_statements(self, sql: str) -> bool:
         """Return whether the script may alter a table or a trigger while the database has an index."""
         return (self._may_have_indexes or VECTOR_OBJECT_PREFIX in sql) and _ALTER_OR_TRIGGER_PATTERN.search(
             sql
         ) is not None
 
     @contextlib.contextmanager
-    def around_statement(self, sql: str) -> Generator[None]:
+    def wrap_statement(self, sql: str) -> Generator[None]:
         """Adapt the vector indexes to a schema statement, in the same transaction.
 
         No write therefore runs with outdated index triggers.
         """
         with self._bypass_authorizer():
-            requested = self._indexer.requested_columns()
+            requested = self._indexer.read_columns_awaiting_index()
         yield
         with self._bypass_authorizer():
             self._indexer.adapt_to_schema_change(requested)
 
     def _request_indexing(self) -> None:
-        self.is_due = True
+        self.has_indexing_work = True

@@ -14,14 +14,14 @@ import msgspec
 from raylite.actors.features.vectors import catalog
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.vector_guard import internal_names, is_create_requests_table
+from raylite.policies.features.vector_guard import creates_index_requests_table, vector_object_names_in
 from raylite.policies.features.vectors import (
     CREATE_REQUESTS_TABLE_SQL,
-    REQUESTS_TABLE,
+    INDEX_REQUESTS_TABLE,
     VECTOR_OBJECT_PREFIX,
-    IndexRequest,
+    VectorIndexRequest,
 )
-from raylite.policies.sql.tokens import quoted, tokens, unquote_token
+from raylite.policies.sql.tokens import quote_identifier, tokens, unquote_token
 
 _IS_VECTOR_OBJECT_SQL: Final = (
     f"CAST(name AS TEXT) LIKE '{VECTOR_OBJECT_PREFIX.replace('_', '~_')}%' ESCAPE '~'"
@@ -36,7 +36,7 @@ _SCHEMA_DEFINITIONS_SQL: Final = (
 _CORRUPTION_ERRORS: Final = (apsw.SQLError, msgspec.ValidationError, ValueError)
 
 
-def remove_vector_indexes(connection: Connection) -> list[IndexRequest] | None:
+def remove_vector_indexes(connection: Connection) -> list[VectorIndexRequest] | None:
     """Remove a file's vector indexes, and return the requests that would rebuild them.
 
     Return None if nothing was removed. The vec1 extension must not be loaded.
@@ -47,21 +47,21 @@ def remove_vector_indexes(connection: Connection) -> list[IndexRequest] | None:
     try:
         if not list(connection.execute(_VECTOR_OBJECTS_SQL)):
             return None
-        builds = [one for one in catalog.builds(connection) if one.table]
-        requests = [catalog.request_from_build(connection, one) for one in builds]
-        requests += filter(None, catalog.requests(connection))
-        _drop_objects(connection)
+        builds = [one for one in catalog.read_index_builds(connection) if one.table]
+        requests = [catalog.index_request_from_build(connection, one) for one in builds]
+        requests += filter(None, catalog.read_index_requests(connection))
+        _drop_vector_index_objects(connection)
     except _CORRUPTION_ERRORS as error:
         raise ParameterError(
             f"the tables that describe the vector indexes are damaged: {error}",
             f"Drop the tables whose names begin with {VECTOR_OBJECT_PREFIX}, and "
             "create the indexes again after the import.",
         ) from error
-    newest = {catalog.column_key(one): one for one in requests}
+    newest = {catalog.case_folded_column_key(one): one for one in requests}
     return [one for one in newest.values() if one.dimensions]
 
 
-def replace_indexes_with_requests(connection: Connection) -> bool:
+def replace_indexes_with_rebuild_requests(connection: Connection) -> bool:
     """Replace vector indexes with requests to rebuild them, and return whether the file changed.
 
     See `remove_vector_indexes`.
@@ -70,29 +70,31 @@ def replace_indexes_with_requests(connection: Connection) -> bool:
     for request in requests or ():
         connection.execute(CREATE_REQUESTS_TABLE_SQL)
         values = msgspec.structs.astuple(request)
-        connection.execute(f"INSERT INTO {REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values)
+        connection.execute(
+            f"INSERT INTO {INDEX_REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values
+        )
     return requests is not None
 
 
-def check_definitions(connection: Connection) -> None:
+def check_schema_avoids_vec1(connection: Connection) -> None:
     """Raise `ParameterError` if an untrusted file's schema has a vec1 table, or refers to a vector index's objects.
 
-    Call `replace_indexes_with_requests` first.
+    Call `replace_indexes_with_rebuild_requests` first.
 
-    Call `replace_indexes_with_requests` first.
+    Call `replace_indexes_with_rebuild_requests` first.
     """
     for name, sql in connection.execute(_SCHEMA_DEFINITIONS_SQL):
         label, text = (one.decode(errors="replace") if isinstance(one, bytes) else "" for one in (name, sql))
         lowered = text.lower()
-        if "vec1" in lowered and _module(text) == "vec1":
+        if "vec1" in lowered and _virtual_table_module(text) == "vec1":
             raise ParameterError(
                 f"cannot import the SQLite file, because {label!r} is a vec1 table",
                 "Copy its vectors to an ordinary table and drop it. After the import, call `create_vector_index`.",
             )
         if (
             VECTOR_OBJECT_PREFIX in lowered
-            and not is_create_requests_table(text)
-            and (reserved := next(internal_names(text), None))
+            and not creates_index_requests_table(text)
+            and (reserved := next(vector_object_names_in(text), None))
         ):
             raise ParameterError(
                 f"cannot import the SQLite file, because {label!r} uses the reserved name {reserved!r}",
@@ -100,7 +102,7 @@ def check_definitions(connection: Connection) -> None:
             )
 
 
-def _module(sql: str) -> str:
+def _virtual_table_module(sql: str) -> str:
     """Return the module of a CREATE VIRTUAL TABLE statement, or ""."""
     found = list(tokens(sql))
     words = [one.text.upper() for one in found]
@@ -109,7 +111,7 @@ def _module(sql: str) -> str:
     return unquote_token(found[words.index("USING") + 1]).lower()
 
 
-def _drop_objects(connection: Connection) -> None:
+def _drop_vector_index_objects(connection: Connection) -> None:
     """Drop the tables, indexes and triggers that make up all vector indexes.
 
     The vec1 extension is not loaded, so its virtual tables, which own no pages, are deleted from `sqlite_schema`.
@@ -124,4 +126,4 @@ def _drop_objects(connection: Connection) -> None:
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, defensive)
     for kind, name in list(connection.execute(_VECTOR_OBJECTS_SQL)):
         if kind in ("table", "index", "trigger", "view"):
-            connection.execute(f"DROP {kind!s} IF EXISTS {quoted(str(name))}")
+            connection.execute(f"DROP {kind!s} IF EXISTS {quote_identifier(str(name))}")

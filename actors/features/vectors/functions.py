@@ -14,31 +14,31 @@ import msgspec
 from raylite.actors.features.vectors import catalog, vec1
 from raylite.actors.features.vectors.catalog import IndexBuild
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.extension import Extension
+from raylite.actors.sqlite.extension import EngineExtension
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.vectors import (
-    ELEMENT_BYTES,
     MAX_SQUARED_NORM,
     MIN_OVERSAMPLING,
     TUNED_NEIGHBOUR_COUNT,
-    IndexRequest,
-    describe_mismatch,
+    VECTOR_ELEMENT_BYTES,
+    VectorIndexRequest,
+    describe_invalid_vector,
 )
 from raylite.policies.query import Value
 
-CHECK: Final = "raylite_vector_check"
-CHANGED_FUNCTION_NAME: Final = "raylite_vector_changed"
+CHECK_FUNCTION_NAME: Final = "raylite_vector_check"
+ROW_CHANGED_FUNCTION_NAME: Final = "raylite_vector_changed"
 _PROBE_GROWTH_EXPONENT: Final = 0.3
 """The exponent by which the number of index buckets to search grows with k, the number of neighbours wanted.
 
 Ten times the neighbours need about twice the buckets.
 """
-_CHANGES_PER_STEP: Final = limits.VECTOR_PENDING_ROWS // 4
+_CHANGED_ROWS_PER_INDEX_STEP: Final = limits.VECTOR_INDEX_UPDATE_THRESHOLD_ROWS // 4
 _SQLITE_TYPE_NAMES: Final = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
 
 
-class VectorFunctions(Extension):
+class VectorFunctions(EngineExtension):
     """Loads the vec1 extension into one connection, and registers raylite's vector SQL functions.
 
     Args:
@@ -47,9 +47,9 @@ class VectorFunctions(Extension):
 
     def __init__(self, engine: Engine, on_backlog: Callable[[], None] = lambda: None) -> None:
         self._connection, self._authorizer = engine.connection, engine.authorizer
-        self._set_profiling, self._on_backlog = engine.trace.set_profiling, on_backlog
-        self._changes = 0
-        vec1.load_restricted(engine.connection)
+        self._set_profiling, self._on_indexing_backlog = engine.tracer.set_profiling, on_backlog
+        self._changed_row_count = 0
+        vec1.load_restricted_extension(engine.connection)
         create = engine.connection.create_scalar_function
         # The flags make SQLite call the function once for each statement, and keep it out of indexes.
         create(
@@ -66,8 +66,8 @@ class VectorFunctions(Extension):
                 flags=apsw.SQLITE_DIRECTONLY,
             )
         create("raylite_vector_indexes", self._describe_indexes_json, 0, flags=apsw.SQLITE_DIRECTONLY)
-        create(CHECK, self._check, 4)
-        create(CHANGED_FUNCTION_NAME, self._changed, 0)
+        create(CHECK_FUNCTION_NAME, self._check_written_vector, 4)
+        create(ROW_CHANGED_FUNCTION_NAME, self._on_row_changed, 0)
 
     @contextmanager
     def bypass_authorizer(self) -> Generator[None]:
@@ -88,17 +88,19 @@ class VectorFunctions(Extension):
             return msgspec.json.encode(catalog.describe_indexes(self._connection)).decode()
 
     def _find_index_metric(self, table: Value, column: Value) -> str | None:
-        index = self._current_build(table, column) or self._find_pending_request(table, column)
+        index = self._find_current_index_build(table, column) or self._find_pending_index_request(
+            table, column
+        )
         return index.metric if index else None
 
-    def _find_pending_request(self, table: Value, column: Value) -> IndexRequest | None:
+    def _find_pending_index_request(self, table: Value, column: Value) -> VectorIndexRequest | None:
         try:
             with self.bypass_authorizer():
-                return catalog.find_column_request(self._connection, str(table), str(column))
+                return catalog.find_index_request_for_column(self._connection, str(table), str(column))
         except apsw.SQLError:
             return None
 
-    def _current_build(self, table: Value, column: Value) -> IndexBuild | None:
+    def _find_current_index_build(self, table: Value, column: Value) -> IndexBuild | None:
         """Return the newest complete version of a column's vector index, or else the version that is being built."""
         if not (isinstance(table, str) and isinstance(column, str)):
             raise ParameterError("the names of the table and the column of a vector search must be text")
@@ -107,7 +109,7 @@ class VectorFunctions(Extension):
                 found = catalog.read_column_builds(self._connection, table, column)
         except apsw.SQLError:
             return None
-        return max(found, key=lambda one: (one.next_rowid is None, one.id), default=None)
+        return max(found, key=lambda one: (one.first_unindexed_rowid is None, one.id), default=None)
 
     def _find_candidate_rowids(
         self, table: Value, column: Value, query: Value, k: Value, effort: Value = 1
@@ -121,20 +123,22 @@ class VectorFunctions(Extension):
             raise ParameterError(
                 "a vector search needs a positive integer for k, and an effort of at least 0"
             )
-        build = self._current_build(table, column)
+        build = self._find_current_index_build(table, column)
         if build is None:
             return None
-        _check_query(query, build)
-        if not (effort and build.trained_rows and build.next_rowid is None):
+        _check_query_vector(query, build)
+        if not (effort and build.trained_rows and build.first_unindexed_rowid is None):
             return None
         k = max(k, TUNED_NEIGHBOUR_COUNT)
         count = k * max(MIN_OVERSAMPLING, build.oversampling * effort)
         if count > limits.VECTOR_CANDIDATES:
             return None
-        probes = math.ceil(build.probes * effort * (k / TUNED_NEIGHBOUR_COUNT) ** _PROBE_GROWTH_EXPONENT)
+        probes = math.ceil(
+            build.probed_bucket_count * effort * (k / TUNED_NEIGHBOUR_COUNT) ** _PROBE_GROWTH_EXPONENT
+        )
         try:
             with self.bypass_authorizer():
-                pending = self._select_rowids(f"{build.pending} LIMIT {limits.VECTOR_CANDIDATES}")
+                pending = self._select_rowids(f"{build.pending_rows_table} LIMIT {limits.VECTOR_CANDIDATES}")
                 if len(pending) == limits.VECTOR_CANDIDATES:
                     return None
                 nearest = self._select_rowids(
@@ -155,29 +159,29 @@ class VectorFunctions(Extension):
         [(found,)] = self._connection.execute(sql, params)
         return msgspec.json.decode(cast("str", found), type=list[int])
 
-    def _check(self, build_id: Value, kind: Value, size: Value, squared_norm: Value) -> None:
+    def _check_written_vector(self, build_id: Value, kind: Value, size: Value, squared_norm: Value) -> None:
         """Raise a constraint error unless a written value is NULL or a valid vector. An index's triggers call this."""
         if kind == "null" or (isinstance(squared_norm, float) and squared_norm <= MAX_SQUARED_NORM):
             return
         with self.bypass_authorizer():
-            found = catalog.builds(self._connection)
+            found = catalog.read_index_builds(self._connection)
         for build in found:
             if build.id == build_id and isinstance(size, int):
-                problem = describe_mismatch(str(kind), size, build.dimensions)
+                problem = describe_invalid_vector(str(kind), size, build.dimensions)
                 error = apsw.ConstraintError(f"the vector for {build.table}.{build.column} {problem}")
                 error.extendedresult = apsw.SQLITE_CONSTRAINT_TRIGGER  # type: ignore[attr-defined]
                 raise error
 
-    def _changed(self) -> None:
-        self._changes += 1
-        if self._changes % _CHANGES_PER_STEP == 0:
-            self._on_backlog()
+    def _on_row_changed(self) -> None:
+        self._changed_row_count += 1
+        if self._changed_row_count % _CHANGED_ROWS_PER_INDEX_STEP == 0:
+            self._on_indexing_backlog()
 
 
-def _check_query(query: Value, build: IndexBuild) -> None:
+def _check_query_vector(query: Value, build: IndexBuild) -> None:
     size = len(query) if isinstance(query, bytes) else 0
-    fits = isinstance(query, bytes) and size == ELEMENT_BYTES * build.dimensions
+    fits = isinstance(query, bytes) and size == VECTOR_ELEMENT_BYTES * build.dimensions
     if fits and math.hypot(*array("f", cast("bytes", query))) ** 2 <= MAX_SQUARED_NORM:
         return
-    problem = describe_mismatch(_SQLITE_TYPE_NAMES[type(query)], size, build.dimensions)
+    problem = describe_invalid_vector(_SQLITE_TYPE_NAMES[type(query)], size, build.dimensions)
     raise ParameterError(f"the query vector for {build.table}.{build.column} {problem}")

@@ -15,36 +15,37 @@ from raylite.actors.features.vectors.catalog import (
     CREATE_CATALOG_SQL,
     MODELS_TABLE,
     IndexBuild,
-    column_key,
+    case_folded_column_key,
 )
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.policies import limits
 from raylite.policies.features.vectors import (
-    ELEMENT_BYTES,
+    INDEX_REQUESTS_TABLE,
     MIN_OVERSAMPLING,
-    REQUESTS_TABLE,
-    IndexRequest,
+    VECTOR_ELEMENT_BYTES,
+    VectorIndexRequest,
     is_vector_index_object,
-    is_vector_sql,
+    valid_vector_condition_sql,
 )
 from raylite.policies.query import Value
-from raylite.policies.sql.tokens import quoted
+from raylite.policies.sql.tokens import quote_identifier
 
-_FIRST_ROWID: Final = -(1 << 63)
-_LAST_ROWID: Final = (1 << 63) - 1
+_MIN_ROWID: Final = -(1 << 63)
+_MAX_ROWID: Final = (1 << 63) - 1
 _INDEXABLE_COLUMN_SQL: Final = """SELECT t.name, c.name FROM pragma_table_list(?1) AS t, pragma_table_xinfo(?1) AS c
     WHERE t.type = 'table' AND NOT t.wr AND c.name = ?2 COLLATE NOCASE
     AND NOT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)"""
 _IN_JSON_ARRAY_SQL: Final = "IN (SELECT value FROM json_each(?))"
 _REQUESTED_COLUMNS_SQL: Final = f"""SELECT r.rowid, t.rowid, c.cid, (SELECT count(*) FROM pragma_table_xinfo(t.name))
-    FROM {REQUESTS_TABLE} AS r CROSS JOIN sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
+    FROM {INDEX_REQUESTS_TABLE} AS r CROSS JOIN sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
     WHERE t.type = 'table' AND r.table_name = t.name AND r.column_name = c.name"""
-_RENAME_REQUEST_SQL: Final = f"""UPDATE OR REPLACE {REQUESTS_TABLE} AS r SET table_name = t.name, column_name = c.name
+_RENAME_REQUESTED_COLUMN_SQL: Final = f"""UPDATE OR REPLACE {INDEX_REQUESTS_TABLE} AS r
+    SET table_name = t.name, column_name = c.name
     FROM sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
     WHERE r.rowid = ?1 AND t.rowid = ?2 AND c.cid = ?3 AND (SELECT count(*) FROM pragma_table_xinfo(t.name)) = ?4
     AND NOT (r.table_name = t.name AND r.column_name = c.name)"""
 
-RequestedColumn = Row
+ColumnIdentity = Row
 """Identifies a column even after a rename.
 
 It holds the table's rowid in `sqlite_schema`, the column's number, and the table's column count.
@@ -60,97 +61,106 @@ class VectorIndexer:
         self._unreadable_builds: dict[int, str] = {}
         self._repaired_columns: set[tuple[bytes, bytes]] = set()
         self._round_robin_counter = 0
-        self._has_current_triggers = False
+        self._are_triggers_up_to_date = False
 
-    def has_catalog(self) -> bool:
+    def has_catalog_tables(self) -> bool:
         """Return whether the database has a vector index, or a queued request to create or drop one."""
-        return any(catalog.has_table(self._connection, one) for one in (BUILDS_TABLE, REQUESTS_TABLE))
+        return any(catalog.has_table(self._connection, one) for one in (BUILDS_TABLE, INDEX_REQUESTS_TABLE))
 
-    def step(self) -> bool:
+    def run_maintenance_step(self) -> bool:
         """Do one bounded unit of index maintenance. Return False if there was nothing to do.
 
         Only reads may run before the commit. vec1 buffers new entries and writes them at the next savepoint or
         commit. If that write fails at a savepoint, vec1 frees the buffer twice and the process crashes.
         """
-        builds = catalog.builds(self._connection)
-        if (obsolete := next((one for one in builds if _is_obsolete(one, builds)), None)) is not None:
-            self._drop(obsolete)
+        builds = catalog.read_index_builds(self._connection)
+        if (obsolete := next((one for one in builds if _is_build_obsolete(one, builds)), None)) is not None:
+            self._drop_build(obsolete)
         elif (outdated := self._find_build_with_outdated_triggers(builds)) is not None:
-            self._recover(outdated, builds)
-        elif waiting := catalog.requests(self._connection, limit=1):
-            self._run(f"DELETE FROM {REQUESTS_TABLE} WHERE rowid = (SELECT min(rowid) FROM {REQUESTS_TABLE})")
+            self._renew_outdated_triggers(outdated, builds)
+        elif waiting := catalog.read_index_requests(self._connection, limit=1):
+            self._execute_sql(
+                f"DELETE FROM {INDEX_REQUESTS_TABLE} WHERE rowid = (SELECT min(rowid) FROM {INDEX_REQUESTS_TABLE})"
+            )
             if waiting[0] is not None:
-                self._repaired_columns.discard(column_key(waiting[0]))
-                self._apply(waiting[0], builds)
-        elif (unreadable := next((one for one in builds if not self._is_readable(one)), None)) is not None:
-            self._repair(unreadable)
-        elif behind := [one for one in builds if self._has_backlog(one)]:
+                self._repaired_columns.discard(case_folded_column_key(waiting[0]))
+                self._apply_index_request(waiting[0], builds)
+        elif (
+            unreadable := next((one for one in builds if not self._is_build_readable(one)), None)
+        ) is not None:
+            self._rebuild_unreadable_index(unreadable)
+        elif behind := [one for one in builds if self._has_indexing_backlog(one)]:
             self._round_robin_counter += 1
             self._index_pending_rows(behind[self._round_robin_counter % len(behind)])
         else:
-            for table in (REQUESTS_TABLE,) if builds else (REQUESTS_TABLE, BUILDS_TABLE, MODELS_TABLE):
-                self._run(f"DROP TABLE IF EXISTS {table}")
+            for table in (
+                (INDEX_REQUESTS_TABLE,) if builds else (INDEX_REQUESTS_TABLE, BUILDS_TABLE, MODELS_TABLE)
+            ):
+                self._execute_sql(f"DROP TABLE IF EXISTS {table}")
             return False
         return True
 
-    def requested_columns(self) -> dict[int, RequestedColumn]:
+    def read_columns_awaiting_index(self) -> dict[int, ColumnIdentity]:
         """Return the column that each queued index request refers to, keyed by the request's rowid.
 
         See `adapt_to_schema_change`.
         """
-        if not catalog.has_table(self._connection, REQUESTS_TABLE):
+        if not catalog.has_table(self._connection, INDEX_REQUESTS_TABLE):
             return {}
-        return {cast("int", row[0]): row[1:] for row in self._run(_REQUESTED_COLUMNS_SQL)}
+        return {cast("int", row[0]): row[1:] for row in self._execute_sql(_REQUESTED_COLUMNS_SQL)}
 
-    def adapt_to_schema_change(self, requested: dict[int, RequestedColumn]) -> None:
+    def adapt_to_schema_change(self, requested: dict[int, ColumnIdentity]) -> None:
         """Adapt the indexes to a user's statement that has renamed something or created a trigger.
 
         Args:
-            requested: The result of `requested_columns` before the statement.
+            requested: The result of `read_columns_awaiting_index` before the statement.
         """
         for rowid, column in requested.items():
-            self._run(_RENAME_REQUEST_SQL, rowid, *column)
-        for build in catalog.builds(self._connection):
+            self._execute_sql(_RENAME_REQUESTED_COLUMN_SQL, rowid, *column)
+        for build in catalog.read_index_builds(self._connection):
             if build.table:
-                self._run_all(vector_schema.trigger_statements(self._connection, build))
+                self._execute_statements(vector_schema.trigger_renewal_statements(self._connection, build))
 
     def _find_build_with_outdated_triggers(self, builds: list[IndexBuild]) -> IndexBuild | None:
         """Return an index version whose triggers were already outdated when the database was opened, if any.
 
         Later schema changes keep the triggers up to date.
         """
-        if not self._has_current_triggers:
+        if not self._are_triggers_up_to_date:
             for build in builds:
-                if vector_schema.trigger_statements(self._connection, build):
+                if vector_schema.trigger_renewal_statements(self._connection, build):
                     return build
-            self._has_current_triggers = True
+            self._are_triggers_up_to_date = True
         return None
 
-    def _recover(self, build: IndexBuild, builds: list[IndexBuild]) -> None:
+    def _renew_outdated_triggers(self, build: IndexBuild, builds: list[IndexBuild]) -> None:
         """Renew triggers that release 0.2.0 left outdated. If they can have missed rows, build the index again."""
-        is_newest = not any(one.id > build.id and column_key(one) == column_key(build) for one in builds)
+        is_newest = not any(
+            one.id > build.id and case_folded_column_key(one) == case_folded_column_key(build)
+            for one in builds
+        )
         may_lack_rows = build.trained_rows and vector_schema.has_newer_user_trigger(self._connection, build)
-        self._run_all(vector_schema.trigger_statements(self._connection, build))
+        self._execute_statements(vector_schema.trigger_renewal_statements(self._connection, build))
         if may_lack_rows and is_newest:
-            self._create_build(catalog.request_from_build(self._connection, build))
+            self._create_build(catalog.index_request_from_build(self._connection, build))
 
-    def _apply(self, request: IndexRequest, builds: list[IndexBuild]) -> None:
+    def _apply_index_request(self, request: VectorIndexRequest, builds: list[IndexBuild]) -> None:
         if not request.dimensions:
             for build in builds:
-                if column_key(build) == column_key(request):
-                    self._drop(build)
+                if case_folded_column_key(build) == case_folded_column_key(request):
+                    self._drop_build(build)
         elif not (is_vector_index_object(request.table) or request.table.lower().startswith("sqlite_")):
-            for table, column in self._run(_INDEXABLE_COLUMN_SQL, request.table, request.column):
-                self._run("SAVEPOINT request")
+            for table, column in self._execute_sql(_INDEXABLE_COLUMN_SQL, request.table, request.column):
+                self._execute_sql("SAVEPOINT request")
                 try:
                     self._create_build(msgspec.structs.replace(request, table=table, column=column))
                 except (
                     apsw.SQLError,
                     UnicodeDecodeError,
                 ):  # a retry would fail too, and block later requests
-                    self._run("ROLLBACK TO request")
+                    self._execute_sql("ROLLBACK TO request")
 
-    def _create_build(self, request: IndexRequest, problem: str = "") -> None:
+    def _create_build(self, request: VectorIndexRequest, problem: str = "") -> None:
         if request.model is not None:
             problem = vec1.find_model_problem(request.model, request.metric, request.dimensions)
         if problem or request.model is None:
@@ -159,92 +169,104 @@ class VectorIndexer:
             request = msgspec.structs.replace(
                 request,
                 trained_rows=max(1, request.trained_rows),
-                probes=min(max(1, request.probes), limits.VECTOR_BUCKETS),
+                probes=min(max(1, request.probes), limits.MAX_VECTOR_INDEX_BUCKETS),
                 oversampling=min(max(MIN_OVERSAMPLING, request.oversampling), limits.VECTOR_CANDIDATES),
             )
         fields = (
             request.metric, request.dimensions, request.trained_rows, request.probes, request.oversampling,
-            request.recall, None if request.model is None else _FIRST_ROWID, problem,
+            request.recall, None if request.model is None else _MIN_ROWID, problem,
         )  # fmt: skip
-        self._run(CREATE_CATALOG_SQL)
-        self._run(f"INSERT INTO {BUILDS_TABLE} VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?)", *fields)
+        self._execute_sql(CREATE_CATALOG_SQL)
+        self._execute_sql(f"INSERT INTO {BUILDS_TABLE} VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?)", *fields)
         build = IndexBuild(self._connection.last_insert_rowid(), *fields, request.table, request.column)
-        self._run_all(vector_schema.create_statements(build))
-        self._run_all(vector_schema.trigger_statements(self._connection, build))
+        self._execute_statements(vector_schema.index_creation_statements(build))
+        self._execute_statements(vector_schema.trigger_renewal_statements(self._connection, build))
         if request.model is not None:
-            self._run(f"INSERT INTO {MODELS_TABLE} VALUES (?, ?)", build.id, request.model)
-            self._run(vec1.create_table(build.name), request.model)
+            self._execute_sql(f"INSERT INTO {MODELS_TABLE} VALUES (?, ?)", build.id, request.model)
+            self._execute_sql(vec1.create_table_sql(build.name), request.model)
 
-    def _drop(self, build: IndexBuild) -> None:
-        self._run_all(vector_schema.drop_statements(build))
+    def _drop_build(self, build: IndexBuild) -> None:
+        self._execute_statements(vector_schema.index_removal_statements(build))
         for table in (BUILDS_TABLE, MODELS_TABLE):
-            self._run(f"DELETE FROM {table} WHERE id = ?", build.id)
+            self._execute_sql(f"DELETE FROM {table} WHERE id = ?", build.id)
         self._checked_build_ids.discard(build.id)  # the next build can get the same id
         self._unreadable_builds.pop(build.id, None)
 
-    def _is_readable(self, build: IndexBuild) -> bool:
+    def _is_build_readable(self, build: IndexBuild) -> bool:
         """Return whether the vec1 extension can read this index version.
 
         Each is tested once, because another release of vec1 may have written it.
         """
         if build.trained_rows and build.id not in self._checked_build_ids:
             try:
-                self._run(f"SELECT rowid FROM {build.name}(zeroblob({ELEMENT_BYTES * build.dimensions}), 1)")
+                self._execute_sql(
+                    f"SELECT rowid FROM {build.name}(zeroblob({VECTOR_ELEMENT_BYTES * build.dimensions}), 1)"
+                )
             except apsw.Error as error:
-                self._mark_unreadable(build, error)
+                self._mark_build_unreadable(build, error)
             self._checked_build_ids.add(build.id)
         return build.id not in self._unreadable_builds
 
-    def _mark_unreadable(self, build: IndexBuild, error: apsw.Error) -> None:
+    def _mark_build_unreadable(self, build: IndexBuild, error: apsw.Error) -> None:
         if not vec1.is_unreadable_index_error(error):
             raise error
         self._unreadable_builds[build.id] = f"vec1 cannot use the index: {error}"
 
-    def _repair(self, build: IndexBuild) -> None:
+    def _rebuild_unreadable_index(self, build: IndexBuild) -> None:
         """Rebuild an unreadable index from its trained model and the table.
 
         If an earlier rebuild failed, fall back to exact search.
         """
         request, problem = (
-            catalog.request_from_build(self._connection, build),
+            catalog.index_request_from_build(self._connection, build),
             self._unreadable_builds[build.id],
         )
-        if column_key(build) in self._repaired_columns:
+        if case_folded_column_key(build) in self._repaired_columns:
             request = request.without_model()
-        self._drop(build)
+        self._drop_build(build)
         self._create_build(request, problem)
-        self._repaired_columns.add(column_key(build))
+        self._repaired_columns.add(case_folded_column_key(build))
 
-    def _has_backlog(self, build: IndexBuild) -> bool:
+    def _has_indexing_backlog(self, build: IndexBuild) -> bool:
         if not build.trained_rows:
             return False
-        backlog = f"SELECT 1 FROM {build.pending} LIMIT 1 OFFSET {limits.VECTOR_PENDING_ROWS - 1}"
-        return build.next_rowid is not None or bool(self._run(backlog))
+        backlog = (
+            f"SELECT 1 FROM {build.pending_rows_table} LIMIT 1 OFFSET "
+            f"{limits.VECTOR_INDEX_UPDATE_THRESHOLD_ROWS - 1}"
+        )
+        return build.first_unindexed_rowid is not None or bool(self._execute_sql(backlog))
 
     def _index_pending_rows(self, build: IndexBuild) -> None:
         """Add a bounded batch of rows to a vector index: rows that changed, and rows that were never indexed."""
-        size = min(limits.VECTOR_STEP_ROWS, limits.VECTOR_STEP_BYTES // (ELEMENT_BYTES * build.dimensions))
-        taken = self._run(f"SELECT id FROM {build.pending} ORDER BY id LIMIT ?", size // 2)
+        size = min(
+            limits.VECTOR_BUILD_STEP_ROWS,
+            limits.VECTOR_BUILD_STEP_BYTES // (VECTOR_ELEMENT_BYTES * build.dimensions),
+        )
+        taken = self._execute_sql(f"SELECT id FROM {build.pending_rows_table} ORDER BY id LIMIT ?", size // 2)
         changed = [cast("int", rowid) for (rowid,) in taken]
-        reached = [one for one in changed if build.next_rowid is None or one < build.next_rowid]
+        reached = [
+            one for one in changed if build.first_unindexed_rowid is None or one < build.first_unindexed_rowid
+        ]
         listed = msgspec.json.encode(reached).decode()
         rows = self._read_vectors(build, _IN_JSON_ARRAY_SQL, listed)
-        if build.next_rowid is not None:
+        if build.first_unindexed_rowid is not None:
             count = size - len(reached)
-            later = self._read_vectors(build, ">= ? ORDER BY t._rowid_ LIMIT ?", build.next_rowid, count)
-            last = cast("int", later[-1][0]) if len(later) == count else _LAST_ROWID
-            next_rowid = None if last == _LAST_ROWID else last + 1
-            self._run(f"UPDATE {BUILDS_TABLE} SET next_rowid = ? WHERE id = ?", next_rowid, build.id)
+            later = self._read_vectors(
+                build, ">= ? ORDER BY t._rowid_ LIMIT ?", build.first_unindexed_rowid, count
+            )
+            last = cast("int", later[-1][0]) if len(later) == count else _MAX_ROWID
+            next_rowid = None if last == _MAX_ROWID else last + 1
+            self._execute_sql(f"UPDATE {BUILDS_TABLE} SET next_rowid = ? WHERE id = ?", next_rowid, build.id)
             rows += later
         if changed:
-            self._run(f"DELETE FROM {build.pending} WHERE id <= ?", changed[-1])
+            self._execute_sql(f"DELETE FROM {build.pending_rows_table} WHERE id <= ?", changed[-1])
         try:
-            self._run(f"DELETE FROM {build.name} WHERE rowid {_IN_JSON_ARRAY_SQL}", listed)
+            self._execute_sql(f"DELETE FROM {build.name} WHERE rowid {_IN_JSON_ARRAY_SQL}", listed)
             # A statement that inserts several rows would open a savepoint.
             insert = f"INSERT INTO {build.name} (rowid, vector) VALUES (?, ?)"
             self._connection.cursor().executemany(insert, [one for one in rows if one[1] is not None])
         except apsw.Error as error:
-            self._mark_unreadable(build, error)
+            self._mark_build_unreadable(build, error)
             raise
 
     def _read_vectors(self, build: IndexBuild, condition: str, *params: Value) -> list[Row]:
@@ -252,22 +274,27 @@ class VectorIndexer:
 
         The vector is None if the value is invalid, as one that was stored before the index existed can be.
         """
-        column = f"t.{quoted(build.column)}"
-        vector = f"CASE WHEN {is_vector_sql(column, build.dimensions)} THEN {column} END"
-        return self._run(
-            f"SELECT t._rowid_, {vector} FROM {quoted(build.table)} AS t WHERE t._rowid_ {condition}", *params
+        column = f"t.{quote_identifier(build.column)}"
+        vector = f"CASE WHEN {valid_vector_condition_sql(column, build.dimensions)} THEN {column} END"
+        return self._execute_sql(
+            f"SELECT t._rowid_, {vector} FROM {quote_identifier(build.table)} AS t WHERE t._rowid_ {condition}",
+            *params,
         )
 
-    def _run_all(self, statements: Iterable[str]) -> None:
+    def _execute_statements(self, statements: Iterable[str]) -> None:
         for sql in statements:
-            self._run(sql)
+            self._execute_sql(sql)
 
-    def _run(self, sql: str, *params: Value) -> list[Row]:
+    def _execute_sql(self, sql: str, *params: Value) -> list[Row]:
         return list(self._connection.execute(sql, params, can_cache=False))
 
 
-def _is_obsolete(build: IndexBuild, builds: list[IndexBuild]) -> bool:
+def _is_build_obsolete(build: IndexBuild, builds: list[IndexBuild]) -> bool:
     """Return whether the indexed table has been dropped, or a newer version of the index replaces this one."""
-    newer = [one for one in builds if one.id > build.id and column_key(one) == column_key(build)]
-    is_complete = build.next_rowid is None
-    return not build.table or any(one.next_rowid is None or not is_complete for one in newer)
+    newer = [
+        one
+        for one in builds
+        if one.id > build.id and case_folded_column_key(one) == case_folded_column_key(build)
+    ]
+    is_complete = build.first_unindexed_rowid is None
+    return not build.table or any(one.first_unindexed_rowid is None or not is_complete for one in newer)

@@ -6,36 +6,37 @@ from collections.abc import Iterator
 from typing import Final
 
 from raylite.actors.features.vectors.catalog import IndexBuild
-from raylite.actors.features.vectors.functions import CHANGED_FUNCTION_NAME, CHECK
+from raylite.actors.features.vectors.functions import CHECK_FUNCTION_NAME, ROW_CHANGED_FUNCTION_NAME
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL, squared_norm_sql
-from raylite.policies.sql.tokens import quoted
+from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL, squared_norm_sql
+from raylite.policies.sql.tokens import quote_identifier
 
 _TRIGGER_SUFFIXES: Final = ("insert", "update", "delete", "before_insert", "before_update")
 _UNIQUE_CONSTRAINTS_SQL: Final = """SELECT i.name, c.name, c.coll FROM pragma_index_list(?) AS i,
     pragma_index_xinfo(i.name) AS c
     WHERE i.origin != 'c' AND c.key"""
-_BUILD_TRIGGERS_SQL: Final = (
+_TRIGGERS_OF_BUILD_SQL: Final = (
     "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ? ORDER BY rowid"
 )
 _NEWER_USER_TRIGGER_SQL: Final = f"""SELECT 1 FROM sqlite_schema
-    WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE AND {NOT_VECTOR_OBJECT_SQL}
+    WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE AND {EXCLUDE_VECTOR_OBJECTS_SQL}
     AND rowid > (SELECT min(rowid) FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ?2) LIMIT 1"""
 
 
-def create_statements(build: IndexBuild) -> Iterator[str]:
+def index_creation_statements(build: IndexBuild) -> Iterator[str]:
     """Yield the SQL that creates the schema objects of an index version, except its triggers and its vec1 table."""
     # Besides tracking the names, this index makes VACUUM keep the rowids of a table without an INTEGER PRIMARY KEY.
-    yield f"CREATE INDEX {build.name}_anchor ON {quoted(build.table)} ({quoted(build.column)}) WHERE 0"
+    table, column = quote_identifier(build.table), quote_identifier(build.column)
+    yield f"CREATE INDEX {build.name}_anchor ON {table} ({column}) WHERE 0"
     if build.trained_rows:
-        yield f"CREATE TABLE {build.pending} (id INTEGER PRIMARY KEY)"
+        yield f"CREATE TABLE {build.pending_rows_table} (id INTEGER PRIMARY KEY)"
 
 
-def drop_statements(build: IndexBuild) -> Iterator[str]:
+def index_removal_statements(build: IndexBuild) -> Iterator[str]:
     """Yield the SQL that drops all remaining schema objects of one version of a vector index."""
-    yield from _drop_triggers(build)
+    yield from _drop_trigger_statements(build)
     yield f"DROP INDEX IF EXISTS {build.name}_anchor"
-    yield f"DROP TABLE IF EXISTS {build.pending}"
+    yield f"DROP TABLE IF EXISTS {build.pending_rows_table}"
     yield f"DROP TABLE IF EXISTS {build.name}"
 
 
@@ -49,54 +50,57 @@ def has_newer_user_trigger(connection: Connection, build: IndexBuild) -> bool:
     )
 
 
-def trigger_statements(connection: Connection, build: IndexBuild) -> list[str]:
+def trigger_renewal_statements(connection: Connection, build: IndexBuild) -> list[str]:
     """Return the SQL that recreates a vector index's triggers, so that they match the table and run first.
 
     The list is empty if they already do.
     """
-    wanted = list(_create_triggers(connection, build))
+    wanted = list(_create_trigger_statements(connection, build))
     stored = [
-        sql for (sql,) in connection.execute(_BUILD_TRIGGERS_SQL, (f"{build.name}_*",), can_cache=False)
+        sql for (sql,) in connection.execute(_TRIGGERS_OF_BUILD_SQL, (f"{build.name}_*",), can_cache=False)
     ]
     if stored == wanted and not has_newer_user_trigger(connection, build):
         return []
-    return [*_drop_triggers(build), *wanted]
+    return [*_drop_trigger_statements(build), *wanted]
 
 
-def _drop_triggers(build: IndexBuild) -> Iterator[str]:
+def _drop_trigger_statements(build: IndexBuild) -> Iterator[str]:
     return (f"DROP TRIGGER IF EXISTS {build.name}_{one}" for one in _TRIGGER_SUFFIXES)
 
 
-def _create_triggers(connection: Connection, build: IndexBuild) -> Iterator[str]:
-    name, table, column = build.name, quoted(build.table), quoted(build.column)
+def _create_trigger_statements(connection: Connection, build: IndexBuild) -> Iterator[str]:
+    name, table, column = build.name, quote_identifier(build.table), quote_identifier(build.column)
     new, is_changed = f"new.{column}", f"old.{column} IS NOT new.{column} OR old._rowid_ != new._rowid_"
-    check = f"SELECT {CHECK}({build.id}, typeof({new}), length({new}), {squared_norm_sql(new, build.dimensions)});"
+    check = (
+        f"SELECT {CHECK_FUNCTION_NAME}({build.id}, typeof({new}), length({new}), "
+        f"{squared_norm_sql(new, build.dimensions)});"
+    )
     mark_new = mark_old = ""
     if build.trained_rows:
         mark_new, mark_old = (
-            _mark_pending_sql(build, "SELECT new._rowid_ AS id"),
-            _mark_pending_sql(build, "SELECT old._rowid_ AS id"),
+            _mark_rows_pending_sql(build, "SELECT new._rowid_ AS id"),
+            _mark_rows_pending_sql(build, "SELECT old._rowid_ AS id"),
         )
         yield f"CREATE TRIGGER {name}_delete AFTER DELETE ON {table} BEGIN {mark_old} END"
-        yield from _create_conflict_triggers(connection, build)
+        yield from _conflict_trigger_statements(connection, build)
     yield f"CREATE TRIGGER {name}_insert AFTER INSERT ON {table} BEGIN {check} {mark_new} END"
     body = f"{check} {mark_old} {mark_new}"
     yield f"CREATE TRIGGER {name}_update AFTER UPDATE ON {table} WHEN {is_changed} BEGIN {body} END"
 
 
-def _mark_pending_sql(build: IndexBuild, select: str) -> str:
+def _mark_rows_pending_sql(build: IndexBuild, select: str) -> str:
     """Return SQL that adds rowids to the table of rows that must be indexed again.
 
     It avoids OR IGNORE, which the conflict clause of an outer statement overrides.
     """
-    pending = build.pending
+    pending = build.pending_rows_table
     return (
         f"INSERT INTO {pending} SELECT id FROM ({select}) WHERE id NOT IN {pending} "
-        f"AND {CHANGED_FUNCTION_NAME}() IS NULL;"
+        f"AND {ROW_CHANGED_FUNCTION_NAME}() IS NULL;"
     )
 
 
-def _create_conflict_triggers(connection: Connection, build: IndexBuild) -> Iterator[str]:
+def _conflict_trigger_statements(connection: Connection, build: IndexBuild) -> Iterator[str]:
     """Yield SQL for the triggers that mark a row for reindexing when a new row conflicts with it.
 
     They are needed because REPLACE fires no delete trigger.
@@ -105,17 +109,17 @@ def _create_conflict_triggers(connection: Connection, build: IndexBuild) -> Iter
     """
     constraints: dict[object, list[str]] = {}
     columns: dict[str, None] = {}
-    table = quoted(build.table)
+    table = quote_identifier(build.table)
     for index, name, collation in connection.execute(
         _UNIQUE_CONSTRAINTS_SQL, (build.table,), can_cache=False
     ):
-        column = quoted(str(name))
+        column = quote_identifier(str(name))
         constraints.setdefault(index, []).append(
-            f"t.{column} = new.{column} COLLATE {quoted(str(collation))}"
+            f"t.{column} = new.{column} COLLATE {quote_identifier(str(collation))}"
         )
         columns[column] = None
     marks = " ".join(
-        _mark_pending_sql(build, f"SELECT t._rowid_ AS id FROM {table} AS t WHERE {' AND '.join(terms)}")
+        _mark_rows_pending_sql(build, f"SELECT t._rowid_ AS id FROM {table} AS t WHERE {' AND '.join(terms)}")
         for terms in constraints.values()
     )
     if marks:

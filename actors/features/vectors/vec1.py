@@ -19,9 +19,9 @@ from apsw import sqlite_extra
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed
-from raylite.policies.features.vectors import ELEMENT_BYTES, MAX_SQUARED_NORM
+from raylite.policies.features.vectors import MAX_SQUARED_NORM, VECTOR_ELEMENT_BYTES
 
-PATH: Final = sqlite_extra.path("vec1") if sqlite_extra.has("vec1") else None
+EXTENSION_PATH: Final = sqlite_extra.path("vec1") if sqlite_extra.has("vec1") else None
 _REFUSED_FUNCTION_ADVICE: Final = {
     "vec1_train": "Training cannot be interrupted. Use `create_vector_index`, which trains in the client.",
     "vec1_config": "The setting would affect other clients. Pass `effort` to `vector_search` instead.",
@@ -32,28 +32,28 @@ _SCALAR_ARGUMENT_COUNTS: Final = {
 """The functions that a CHECK constraint can call, with their numbers of arguments."""
 _MODEL_HEADER: Final = struct.Struct(">6I")
 """The binary header of a trained vec1 model: version, flags, dimensions, codebooks, buckets and metric."""
-_VERSION: Final = 4
+_MODEL_VERSION: Final = 4
 _MODEL_FLAGS: Final = 1
 """The flags that a model's header must have: product quantization of whole vectors, without a rotation."""
 _DISTANCE_METRIC_CODES: Final = {"l2": 1, "cosine": 2}
 _CODEBOOK_ENTRIES: Final = 256
 
 
-def load(connection: Connection) -> None:
+def load_extension(connection: Connection) -> None:
     """Load the unrestricted vec1 extension. The connection must not run any user's SQL."""
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
-    connection.load_extension(str(PATH))
+    connection.load_extension(str(EXTENSION_PATH))
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)
 
 
-def load_restricted(connection: Connection) -> None:
+def load_restricted_extension(connection: Connection) -> None:
     """Load the vec1 extension, if APSW has it, without the functions and modules that users' SQL must not use.
 
     The functions are replaced rather than denied, because the authorizer does not see a call in a DEFAULT clause.
     """
-    if PATH is None:
+    if EXTENSION_PATH is None:
         return
-    load(connection)
+    load_extension(connection)
     connection.create_module("vec1cat", None)
     _override_from_json_function(connection)
     for name in _REFUSED_FUNCTION_ADVICE:
@@ -63,13 +63,13 @@ def load_restricted(connection: Connection) -> None:
 
 def add_scalar_functions(connection: apsw.Connection) -> None:
     """Register vec1's scalar functions without loading the extension, as a connection to an untrusted file needs."""
-    if PATH is None:
+    if EXTENSION_PATH is None:
         return
 
     @cache
     def scratch() -> apsw.Connection:
         made = apsw.Connection(":memory:")
-        load(made)
+        load_extension(made)
         return made
 
     def call(sql: str, *values: apsw.SQLiteValue) -> apsw.SQLiteValue:
@@ -105,7 +105,7 @@ def _refuse_function(name: str, *_: object) -> NoReturn:
     raise NotAllowed(f"the function {name}", _REFUSED_FUNCTION_ADVICE[name])
 
 
-def create_table(name: str) -> str:
+def create_table_sql(name: str) -> str:
     """Return the SQL that creates an empty vec1 virtual table. Its one parameter is the trained model."""
     return (
         f"CREATE VIRTUAL TABLE {name} USING vec1(vector); INSERT INTO {name} (cmd, arg) VALUES ('rebuild', ?)"
@@ -117,24 +117,25 @@ def find_model_problem(model: bytes, metric: str, dimensions: int) -> str:
     if len(model) < _MODEL_HEADER.size:
         return "the model is truncated"
     version, flags, elements, codebooks, buckets, distance = _MODEL_HEADER.unpack_from(model)
-    if version != _VERSION:
-        return f"the model has vec1's format {version}, but this release of raylite reads format {_VERSION}"
+    if version != _MODEL_VERSION:
+        return f"the model has vec1's format {version}, but this release of raylite reads format {_MODEL_VERSION}"
     if (flags, elements, distance) != (_MODEL_FLAGS, dimensions, _DISTANCE_METRIC_CODES[metric]):
         return "the model was not trained for this index"
     if not (
-        limits.VECTOR_TRAINED_DIMENSIONS <= codebooks <= elements and 2 <= buckets <= limits.VECTOR_BUCKETS
+        limits.MIN_VECTOR_DIMENSIONS_FOR_TRAINING <= codebooks <= elements
+        and 2 <= buckets <= limits.MAX_VECTOR_INDEX_BUCKETS
     ):
         return "the model's header is corrupt"
     values = _CODEBOOK_ENTRIES * codebooks * -(-elements // codebooks) + buckets * elements
-    if len(model) != _MODEL_HEADER.size + ELEMENT_BYTES * values:
+    if len(model) != _MODEL_HEADER.size + VECTOR_ELEMENT_BYTES * values:
         return "the model has the wrong size"
     limit = MAX_SQUARED_NORM**0.5
     if not all(abs(one) <= limit for one in array("f", model[_MODEL_HEADER.size :])):
         return "the model contains NaN, infinity or a value that is too large"
     with closing(apsw.Connection(":memory:")) as scratch:
         try:
-            load(scratch)
-            scratch.execute(create_table("trial"), (model,))
+            load_extension(scratch)
+            scratch.execute(create_table_sql("trial"), (model,))
         except (apsw.SQLError, apsw.ExtensionLoadingError) as error:
             return f"the installed vec1 cannot read the model: {error}"
     return ""

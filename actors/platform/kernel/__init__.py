@@ -12,13 +12,13 @@ class Kernel(Protocol):
 
     Attributes:
         BOOT_CLOCK: The id of a monotonic clock that keeps counting while the machine is suspended.
-        KEEPS_MEMORY_ORDER: Whether the processor keeps loads in order and stores in order without a barrier.
+        HAS_STRONG_MEMORY_ORDER: Whether the processor keeps loads in order and stores in order without a barrier.
     """
 
     BOOT_CLOCK: int
-    KEEPS_MEMORY_ORDER: bool
+    HAS_STRONG_MEMORY_ORDER: bool
 
-    def prepare_process(self) -> None:
+    def adjust_process_defaults(self) -> None:
         """Change the process defaults that are too restrictive for raylite, such as the limit on open files."""
 
     def boot_id(self) -> str:
@@ -36,10 +36,10 @@ class Kernel(Protocol):
     def wait_until_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
         """Wait until a descriptor can be read or written. Return False after `seconds`."""
 
-    def listen_locally(self, name: str) -> socket.socket | None:
+    def listen_on_unix_socket(self, name: str) -> socket.socket | None:
         """Return a Unix socket bound to `name`, or None if that is unsupported or the name is taken."""
 
-    def connect_locally(self, name: str) -> socket.socket | None:
+    def connect_to_unix_socket(self, name: str) -> socket.socket | None:
         """Connect to this user's Unix socket `name`. Return None if the caller must use TCP."""
 
     def set_tcp_timeout(self, connected: socket.socket, seconds: int) -> None:
@@ -55,16 +55,16 @@ class Kernel(Protocol):
         """Return the heap's free pages to the operating system."""
 
     def name_thread(self, name: str) -> None:
-        """Name the calling thread, so that `thread_usage` can find it."""
+        """Name the calling thread, so that `thread_cpu_usage` can find it."""
 
-    def thread_usage(self, pid: int, name: str) -> tuple[int | None, float]:
+    def thread_cpu_usage(self, pid: int, name: str) -> tuple[int | None, float]:
         """Return an activity counter and the CPU seconds of the named thread of a process.
 
         The counter changes whenever the thread runs. It is None if the thread is runnable, or if it is unknown.
         """
 
 
-def load() -> Kernel:
+def load_os_implementation() -> Kernel:
     """Import and return the `Kernel` implementation for this operating system.
 
     The choice depends on a feature and not on `sys.platform`, so that tests can run the macOS code on Linux.

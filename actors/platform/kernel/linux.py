@@ -13,14 +13,14 @@ import time
 from pathlib import Path
 
 BOOT_CLOCK: int = time.CLOCK_BOOTTIME
-KEEPS_MEMORY_ORDER = os.uname().machine == "x86_64"
+HAS_STRONG_MEMORY_ORDER = os.uname().machine == "x86_64"
 
 _PEER_CREDENTIALS_STRUCT = struct.Struct("iII")
 """`struct ucred`: the ids of a process, its user and its group."""
 _MAX_THREAD_NAME_BYTES = 15
 
 
-def prepare_process() -> None:
+def adjust_process_defaults() -> None:
     """Do nothing, because the process defaults of Linux suit raylite."""
 
 
@@ -51,7 +51,7 @@ def wait_until_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
     return bool(poller.poll(seconds * 1000))
 
 
-def listen_locally(name: str) -> socket.socket | None:
+def listen_on_unix_socket(name: str) -> socket.socket | None:
     """Bind an abstract Unix socket, which has no file and disappears with its process."""
     listener = socket.socket(socket.AF_UNIX)
     try:
@@ -62,7 +62,7 @@ def listen_locally(name: str) -> socket.socket | None:
     return listener
 
 
-def connect_locally(name: str) -> socket.socket | None:
+def connect_to_unix_socket(name: str) -> socket.socket | None:
     """Connect to an abstract Unix socket, if a process of this user listens on it.
 
     The listener's user is checked because such a socket has no permissions, so any user can bind it.
@@ -120,7 +120,7 @@ def name_thread(name: str) -> None:
         Path("/proc/thread-self/comm").write_text(_thread_name(name, str(threading.get_native_id())))
 
 
-def thread_usage(pid: int, name: str) -> tuple[int | None, float]:
+def thread_cpu_usage(pid: int, name: str) -> tuple[int | None, float]:
     """Return the named thread's context switch count (None if runnable or unknown) and CPU seconds, from `/proc`."""
     with contextlib.suppress(OSError):
         for task in Path(f"/proc/{pid}/task").iterdir():

@@ -22,7 +22,7 @@ BOOT_CLOCK: int = time.CLOCK_MONOTONIC_RAW
 
 On macOS, `CLOCK_MONOTONIC_RAW` does that, unlike `time.monotonic` and Linux's `CLOCK_MONOTONIC_RAW`.
 """
-KEEPS_MEMORY_ORDER = False
+HAS_STRONG_MEMORY_ORDER = False
 
 _F_PREALLOCATE: Final = 42
 _F_FULLFSYNC: Final = 51
@@ -44,7 +44,7 @@ _FD_SETSIZE: Final = 1024
 _ZERO_FILL_BLOCK_BYTES: Final = 1 << 20
 
 
-def prepare_process() -> None:
+def adjust_process_defaults() -> None:
     """Raise the limit on open files. The default of 256 is too low for a process that runs many databases."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _OPEN_MAX if hard == resource.RLIM_INFINITY else min(_OPEN_MAX, hard)
@@ -122,12 +122,12 @@ def wait_until_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
         return bool(selector.select(seconds))
 
 
-def listen_locally(name: str) -> socket.socket | None:
+def listen_on_unix_socket(name: str) -> socket.socket | None:
     """Return None. There are no abstract sockets, so the processes of one machine use TCP."""
     return None
 
 
-def connect_locally(name: str) -> socket.socket | None:
+def connect_to_unix_socket(name: str) -> socket.socket | None:
     """Return None, so that the caller connects over TCP. macOS has no abstract Unix sockets."""
     return None
 
@@ -162,7 +162,7 @@ def name_thread(name: str) -> None:
     """Leave the thread unnamed, because on macOS only root can inspect the threads of another process."""
 
 
-def thread_usage(pid: int, name: str) -> tuple[int | None, float]:
+def thread_cpu_usage(pid: int, name: str) -> tuple[int | None, float]:
     """Return an activity counter and CPU seconds for a process, because macOS does not expose its threads.
 
     A stopped process gives (0, 0). Any other gives (None, 0), which means that it may be running.

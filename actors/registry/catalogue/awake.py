@@ -10,7 +10,7 @@ from raylite.policies.hosting import GuestConfig
 from raylite.policies.system import (
     PrimaryConfig,
     ReplicaConfig,
-    database_of,
+    database_of_actor,
     primary_name,
     primary_or_replica_directory,
 )
@@ -20,46 +20,46 @@ class AwakeDatabases:
     """Mirrors the committed entries of the awake databases, so that frequent requests need no catalogue read.
 
     Attributes:
-        by_name: The entries.
-        dedicated: The names of the active databases that have their own actors.
-        hosted: The number of databases whose primaries run in hosts.
+        entries_by_name: The entries.
+        dedicated_names: The names of the active databases that have their own actors.
+        hosted_count: The number of databases whose primaries run in hosts.
     """
 
     def __init__(self) -> None:
-        self.by_name: dict[str, DatabaseEntry] = {}
-        self.dedicated: dict[str, None] = {}
-        self.hosted = 0
+        self.entries_by_name: dict[str, DatabaseEntry] = {}
+        self.dedicated_names: dict[str, None] = {}
+        self.hosted_count = 0
         self._names_by_id: dict[str, str] = {}
         self._guests_by_host: dict[str, dict[str, None]] = {}
         self._reserved_host_by_actor: dict[str, str] = {}
 
-    def put(self, name: str, entry: DatabaseEntry | None) -> None:
+    def update_entry(self, name: str, entry: DatabaseEntry | None) -> None:
         """Update the in-memory copy of a database's catalogue entry. None, or a hibernating entry, removes the copy."""
-        if (before := self.by_name.pop(name, None)) is not None:
+        if (before := self.entries_by_name.pop(name, None)) is not None:
             del self._names_by_id[before.database_id]
-            self.dedicated.pop(name, None)
-            self.hosted -= bool(before.host)
-            for actor, host in before.hosts.items():
+            self.dedicated_names.pop(name, None)
+            self.hosted_count -= bool(before.primary_host)
+            for actor, host in before.hosts_by_actor.items():
                 del self._guests_by_host[host][actor]
-        if entry is not None and not entry.asleep:
-            self.by_name[name], self._names_by_id[entry.database_id] = entry, name
-            self.hosted += bool(entry.host)
-            if entry.state is DatabaseState.ACTIVE and not entry.host:
-                self.dedicated[name] = None
-            for actor, host in entry.hosts.items():
+        if entry is not None and not entry.is_hibernating:
+            self.entries_by_name[name], self._names_by_id[entry.database_id] = entry, name
+            self.hosted_count += bool(entry.primary_host)
+            if entry.state is DatabaseState.ACTIVE and not entry.primary_host:
+                self.dedicated_names[name] = None
+            for actor, host in entry.hosts_by_actor.items():
                 self._guests_by_host.setdefault(host, {})[actor] = None
 
-    def by_id(self, database_id: str) -> DatabaseEntry | None:
+    def find_by_id(self, database_id: str) -> DatabaseEntry | None:
         """Return the awake database with this id."""
-        return self.by_name.get(self._names_by_id.get(database_id, ""))
+        return self.entries_by_name.get(self._names_by_id.get(database_id, ""))
 
     def host_of(self, actor: str) -> str:
         """Return the host of a primary or replica, or "" if it is not hosted."""
-        entry = self.by_name.get(database_of(actor))
-        return entry.hosts.get(actor, "") if entry else ""
+        entry = self.entries_by_name.get(database_of_actor(actor))
+        return entry.hosts_by_actor.get(actor, "") if entry else ""
 
     @property
-    def hosts(self) -> list[str]:
+    def occupied_hosts(self) -> list[str]:
         """The hosts that have guests."""
         return [host for host, guests in self._guests_by_host.items() if guests]
 
@@ -69,11 +69,14 @@ class AwakeDatabases:
 
     def guest_configs(self, host: str) -> tuple[GuestConfig, ...]:
         """Return the configurations of a host's guests, primaries first."""
-        return tuple(guest_config(self.by_name[database_of(one)], one) for one in sorted(self.guests(host)))
+        return tuple(
+            guest_config(self.entries_by_name[database_of_actor(one)], one)
+            for one in sorted(self.guests(host))
+        )
 
-    def load(self, host: str) -> int:
+    def occupied_slots(self, host: str) -> int:
         """Return the number of actors in a host, or of dedicated databases if `host` is "". Reserved slots count."""
-        placed = self._guests_by_host.get(host, {}) if host else self.dedicated
+        placed = self._guests_by_host.get(host, {}) if host else self.dedicated_names
         return len(placed) + sum(one == host for one in self._reserved_host_by_actor.values())
 
     @contextlib.contextmanager

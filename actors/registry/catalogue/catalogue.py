@@ -17,14 +17,23 @@ from raylite.policies.errors import (
     DatabaseNotFound,
     NotAllowed,
 )
-from raylite.policies.placement.replication import Replication
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, Value, from_failure
+from raylite.policies.placement.replication import ReplicationSetting
+from raylite.policies.query import (
+    NEEDS_WRITER,
+    Answer,
+    Failure,
+    Mode,
+    Query,
+    Statement,
+    Value,
+    error_from_failure,
+)
 from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import Rebuilt
+from raylite.policies.rebuilt import RecoveryPoint
 
-COLUMNS = "id, name, members, region, replicas, replication, created_us, state, placement, hosts"
-_SELECT_ENTRIES = (
-    f"SELECT {COLUMNS}, parent, bookmark, time_us, rebuilt FROM databases"
+DATABASE_COLUMNS = "id, name, members, region, replicas, replication, created_us, state, placement, hosts"
+_SELECT_DATABASES_SQL = (
+    f"SELECT {DATABASE_COLUMNS}, parent, bookmark, time_us, rebuilt FROM databases"
     " LEFT JOIN forks USING (id) LEFT JOIN rebuilt USING (id)"
 )
 _AWAKE_CONDITION = "state IN ('active', 'recovering')"
@@ -54,10 +63,10 @@ class DeletedDatabase(msgspec.Struct, frozen=True):
     region: str
     replication: str
     placement: str
-    deleted: Tombstone
+    tombstone: Tombstone
 
 
-_RESTORED_COLUMNS = ", ".join(DeletedDatabase.__struct_fields__[:-1])
+_UNDELETE_COLUMNS = ", ".join(DeletedDatabase.__struct_fields__[:-1])
 """The columns of a database's catalogue entry that are kept after its deletion, so that undelete can restore them."""
 
 
@@ -69,7 +78,7 @@ class Catalogue:
 
     async def migrate(self) -> None:
         """Create or migrate the catalogue's tables. See `schema.migrate`."""
-        await schema.migrate(self._run_all)
+        await schema.migrate(self._run_statements)
 
     async def check_lease(self) -> None:
         """Raise an `Error` unless this registry has a lease, and so no successor has changed the catalogue."""
@@ -83,24 +92,33 @@ class Catalogue:
             NotAllowed: The database is a fork that was given up as abandoned.
         """
         values = (
-            entry.database_id, entry.name, _encode_members(entry.members), entry.region, ",".join(entry.replicas),
+            entry.database_id, entry.name, _encode_members(entry.members), entry.region,
+            ",".join(entry.replica_regions),
             entry.replication, entry.created_us, DatabaseState.CREATING.value, entry.placement,
         )  # fmt: skip
         new = [
-            Statement(f"INSERT INTO databases ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, '{{}}')", values)
+            Statement(
+                f"INSERT INTO databases ({DATABASE_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, '{{}}')",
+                values,
+            )
         ]
         if former:
             became = "UPDATE former SET became = ?1 WHERE ?2 IN (id, became)"
             new.append(Statement(became, (entry.database_id, former)))
-        if entry.fork:
-            fork = (entry.database_id, entry.fork.parent, entry.fork.bookmark, entry.fork.time_us)
+        if entry.fork_origin:
+            fork = (
+                entry.database_id,
+                entry.fork_origin.parent,
+                entry.fork_origin.bookmark,
+                entry.fork_origin.time_us,
+            )
             new += [
                 Statement("INSERT INTO forks (id, parent, bookmark, time_us) VALUES (?, ?, ?, ?)", fork),
                 Statement("INSERT INTO deleted (id, deleted_us) VALUES (?, 0)", (entry.database_id,)),
                 Statement("DELETE FROM deleted WHERE id = ?", (entry.database_id,)),
             ]
         try:
-            await self._run_all(*new)
+            await self._run_statements(*new)
         except ConstraintError:
             if await self.run("SELECT 1 FROM deleted WHERE id = ?", entry.database_id):
                 raise NotAllowed(
@@ -116,9 +134,9 @@ class Catalogue:
             " members = coalesce(?, members) WHERE id = ?",
             entry.state.value,
             entry.replication,
-            ",".join(entry.replicas),
+            ",".join(entry.replica_regions),
             entry.placement,
-            msgspec.json.encode(entry.hosts).decode(),
+            msgspec.json.encode(entry.hosts_by_actor).decode(),
             _encode_members(members),
             entry.database_id,
         )
@@ -128,24 +146,24 @@ class Catalogue:
         update = "UPDATE databases SET members = ?1 WHERE id = ?2 AND members != ?1 AND state = 'active'"
         await self.run(update, _encode_members(members), database_id)
 
-    async def find(self, database_id: str) -> DatabaseEntry | None:
+    async def find_by_id(self, database_id: str) -> DatabaseEntry | None:
         """Return the database with this id, or None."""
-        rows = await self.run(f"{_SELECT_ENTRIES} WHERE id = ?", database_id)
+        rows = await self.run(f"{_SELECT_DATABASES_SQL} WHERE id = ?", database_id)
         return _decode_entry(rows[0]) if rows else None
 
-    async def resolve(self, key: str) -> DatabaseEntry:
+    async def get_by_id_or_name(self, key: str) -> DatabaseEntry:
         """Return the database with this id, former id or name, in that order. Raises `DatabaseNotFound`."""
         database_id = (
             "coalesce((SELECT id FROM databases WHERE id = ?1),"
             " (SELECT became FROM former JOIN databases ON databases.id = became WHERE former.id = ?1),"
             " (SELECT id FROM databases WHERE name = ?1))"
         )
-        rows = await self.run(f"{_SELECT_ENTRIES} WHERE id = {database_id}", key)
+        rows = await self.run(f"{_SELECT_DATABASES_SQL} WHERE id = {database_id}", key)
         if not rows:
             raise DatabaseNotFound(key)
         return _decode_entry(rows[0])
 
-    async def get(self, name: str) -> DatabaseEntry:
+    async def get_by_name(self, name: str) -> DatabaseEntry:
         """Return the database with this name, or raise `DatabaseNotFound`."""
         found = await self.find_by_name(name)
         if found is None:
@@ -154,8 +172,8 @@ class Catalogue:
 
     async def find_by_name(self, name: str, *, after_writes: bool = False) -> DatabaseEntry | None:
         """Return the database with this name, or None. With `after_writes`, the read waits for the queued writes."""
-        select = Statement(f"{_SELECT_ENTRIES} WHERE name = ?", (name,))
-        rows = await self._run_all(select, expect_read=not after_writes)
+        select = Statement(f"{_SELECT_DATABASES_SQL} WHERE name = ?", (name,))
+        rows = await self._run_statements(select, expect_read=not after_writes)
         return _decode_entry(rows[0]) if rows else None
 
     async def existing_ids(self, database_ids: Sequence[str]) -> set[str]:
@@ -164,7 +182,7 @@ class Catalogue:
         rows = await self.run("SELECT id FROM databases WHERE id IN (SELECT value FROM json_each(?))", ids)
         return {str(row[0]) for row in rows}
 
-    async def ids(self) -> list[str]:
+    async def database_ids(self) -> list[str]:
         """Return the ids of all databases."""
         found: list[str] = []
         select = f"SELECT id FROM databases WHERE id > ? ORDER BY id LIMIT {limits.CATALOGUE_PAGE_ROWS}"
@@ -172,51 +190,51 @@ class Catalogue:
             found += (str(row[0]) for row in rows)
         return found
 
-    async def all(self, *, awake: bool = False) -> list[DatabaseEntry]:
+    async def list_databases(self, *, awake: bool = False) -> list[DatabaseEntry]:
         """Return all databases, or only the awake ones, sorted by name."""
         found: list[DatabaseEntry] = []
-        while part := await self.page(
+        while part := await self.list_page(
             found[-1].name if found else "", limits.CATALOGUE_PAGE_ROWS, awake=awake
         ):
             found += part
         return found
 
-    async def page(
+    async def list_page(
         self, after: str, limit: int, *, pattern: str = "", offset: int = 0, awake: bool = False
     ) -> list[DatabaseEntry]:
         """Return one page of databases, sorted by name. See `Registry.page`."""
-        condition, values = _name_condition(pattern, awake)
-        select = f"{_SELECT_ENTRIES} WHERE name > ? AND {condition} ORDER BY name LIMIT ? OFFSET ?"
+        condition, values = _name_filter_sql_condition(pattern, awake)
+        select = f"{_SELECT_DATABASES_SQL} WHERE name > ? AND {condition} ORDER BY name LIMIT ? OFFSET ?"
         return [_decode_entry(row) for row in await self.run(select, after, *values, limit, offset)]
 
     async def count(self, pattern: str = "", *, awake: bool = False) -> int:
         """Return the number of databases that match a GLOB pattern. Counting all databases needs no table scan."""
-        condition, values = _name_condition(pattern, awake)
+        condition, values = _name_filter_sql_condition(pattern, awake)
         select = f"SELECT count(*) FROM databases WHERE {condition}"
         ((count,),) = await self.run(select if values or awake else "SELECT databases FROM totals", *values)
         assert isinstance(count, int), "the table is STRICT"
         return count
 
-    async def page_with_members(
+    async def list_page_using_followers(
         self, followers: Collection[str], after: str, limit: int
     ) -> list[DatabaseEntry]:
         """Return one page of the databases in which one of the followers is a member, sorted by name."""
-        condition, values = _member_condition(followers)
-        select = f"{_SELECT_ENTRIES} WHERE name > ? AND ({condition}) ORDER BY name LIMIT ?"
+        condition, values = _has_follower_sql_condition(followers)
+        select = f"{_SELECT_DATABASES_SQL} WHERE name > ? AND ({condition}) ORDER BY name LIMIT ?"
         return [_decode_entry(row) for row in await self.run(select, after, *values, limit)]
 
-    async def count_with_members(self, followers: Collection[str]) -> int:
+    async def count_databases_using_followers(self, followers: Collection[str]) -> int:
         """Return the number of databases in which one of the followers is a member."""
-        condition, values = _member_condition(followers)
+        condition, values = _has_follower_sql_condition(followers)
         ((count,),) = await self.run(f"SELECT count(*) FROM databases WHERE {condition}", *values)
         assert isinstance(count, int), "a count is an integer"
         return count
 
-    async def extend_replicas(self, regions: Sequence[str]) -> None:
+    async def add_replica_regions(self, regions: Sequence[str]) -> None:
         """Add replicas in these regions to each database that is not awake, if its replication covers them."""
         for replication, replicas in await self.run("SELECT DISTINCT replication, replicas FROM databases"):
             before = _decode_regions(replicas)
-            wanted = Replication.parse(str(replication)).wanted({*regions, *before})
+            wanted = ReplicationSetting.parse(str(replication)).wanted_replica_regions({*regions, *before})
             if not {*wanted} <= {*before}:
                 update = (
                     "UPDATE databases SET replicas = ? WHERE replication = ? AND "
@@ -228,11 +246,11 @@ class Catalogue:
         """Replace a database with its tombstone, which frees its name."""
         members = msgspec.msgpack.encode(entry.members)
         insert = "INSERT OR IGNORE INTO deleted (id, members, deleted_us) VALUES (?, ?, ?)"
-        await self._run_all(
+        await self._run_statements(
             Statement(insert, (entry.database_id, members, deleted_us)),
             Statement(
-                f"INSERT OR IGNORE INTO former (id, became, {_RESTORED_COLUMNS})"
-                f" SELECT id, '', {_RESTORED_COLUMNS} FROM databases WHERE id = ?",
+                f"INSERT OR IGNORE INTO former (id, became, {_UNDELETE_COLUMNS})"
+                f" SELECT id, '', {_UNDELETE_COLUMNS} FROM databases WHERE id = ?",
                 (entry.database_id,),
             ),
             Statement("DELETE FROM databases WHERE id = ?", (entry.database_id,)),
@@ -245,7 +263,7 @@ class Catalogue:
         rows = await self.run("SELECT id FROM deleted WHERE deleted_us <= ? ORDER BY deleted_us", until_us)
         return [str(row[0]) for row in rows]
 
-    async def undropped_tombstones(self) -> list[Tombstone]:
+    async def tombstones_awaiting_follower_drop(self) -> list[Tombstone]:
         """Return the oldest tombstones whose data the followers may still have, up to one page."""
         rows = await self.run(
             "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
@@ -253,7 +271,7 @@ class Catalogue:
         )
         return [_decode_tombstone(row) for row in rows]
 
-    async def mark_dropped(self, database_id: str) -> None:
+    async def mark_dropped_by_followers(self, database_id: str) -> None:
         """Record that all followers have dropped a deleted database."""
         await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
 
@@ -263,7 +281,7 @@ class Catalogue:
         Skip restored databases.
         """
         rows = await self.run(
-            f"SELECT {_RESTORED_COLUMNS}, id, members, deleted_us FROM former JOIN deleted USING (id) "
+            f"SELECT {_UNDELETE_COLUMNS}, id, members, deleted_us FROM former JOIN deleted USING (id) "
             "WHERE (?1 IN (id, name) OR id = (SELECT became FROM former WHERE id = ?1)) AND became = '' "
             "ORDER BY former.rowid DESC LIMIT 1",  # a clock may have been wrong
             name,
@@ -273,7 +291,7 @@ class Catalogue:
         name, region, replication, placement = map(str, rows[0][:-3])
         return DeletedDatabase(name, region, replication, placement, _decode_tombstone(rows[0][-3:]))
 
-    async def add_abandoned_fork(self, database_id: str, deleted_us: int) -> None:
+    async def add_abandoned_fork_tombstone(self, database_id: str, deleted_us: int) -> None:
         """Add a tombstone for a fork whose creation was abandoned, so that the creation can no longer finish.
 
         Do nothing if the fork is in the catalogue.
@@ -290,7 +308,7 @@ class Catalogue:
 
         The former id of a restored database stays.
         """
-        await self._run_all(
+        await self._run_statements(
             Statement("DELETE FROM deleted WHERE id = ? AND told", (database_id,)),
             Statement(
                 "DELETE FROM former WHERE id = ?1 AND became = '' AND NOT EXISTS (SELECT 1 FROM deleted WHERE id = ?1)",
@@ -298,36 +316,38 @@ class Catalogue:
             ),
         )
 
-    async def was_rebuilt_for(self, system_id: str) -> bool:
-        """Return whether `rebuild` has recorded the databases' recovery points for the system with this id."""
+    async def has_recorded_system_rebuild(self, system_id: str) -> bool:
+        """Return whether `record_system_rebuild` has recorded the databases' recovery points for the system with this
+        id.
+        """
         return bool(await self.run("SELECT id FROM systems WHERE id = ?", system_id))
 
-    async def rebuild(self, system_id: str, rebuilt: Mapping[str, Rebuilt]) -> None:
+    async def record_system_rebuild(self, system_id: str, rebuilt: Mapping[str, RecoveryPoint]) -> None:
         """Record the recovery points by database id and remove all members, in one transaction.
 
         Tombstones lose their members too. The catalogue's history then diverges from the lost system's.
         """
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT key, value FROM json_each(?)"
-        await self._run_all(
+        await self._run_statements(
             Statement("INSERT INTO systems (id) VALUES (?)", (system_id,)),
             Statement(f"UPDATE databases SET {_CLEAR_MEMBERS_SQL}", ()),
             Statement("UPDATE deleted SET members = NULL", ()),
             Statement(insert, (msgspec.json.encode(rebuilt).decode(),)),
         )
 
-    async def record_database_rebuild(self, database_id: str, rebuilt: Rebuilt) -> None:
+    async def record_database_rebuild(self, database_id: str, rebuilt: RecoveryPoint) -> None:
         """Record one database's recovery point and remove its members, in one transaction."""
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) VALUES (?, ?)"
-        await self._run_all(
+        await self._run_statements(
             Statement(f"UPDATE databases SET {_CLEAR_MEMBERS_SQL} WHERE id = ?", (database_id,)),
             Statement(insert, (database_id, msgspec.json.encode(rebuilt).decode())),
         )
 
     async def run(self, sql: str, *params: Value) -> Sequence[tuple[Value, ...]]:
         """Run one statement and return its rows. A SELECT runs on a read connection."""
-        return await self._run_all(Statement(sql, params), expect_read=sql.startswith("SELECT"))
+        return await self._run_statements(Statement(sql, params), expect_read=sql.startswith("SELECT"))
 
-    async def _run_all(
+    async def _run_statements(
         self, *statements: Statement, expect_read: bool = False
     ) -> Sequence[tuple[Value, ...]]:
         """Run statements in one transaction, and return the rows of the last."""
@@ -336,18 +356,18 @@ class Catalogue:
         query = Query(self._database_id, mode, statements, "", seconds, True, expect_read=expect_read)
         answer = await self._run_query(query)
         if expect_read and answer == NEEDS_WRITER:
-            return await self._run_all(*statements)
+            return await self._run_statements(*statements)
         if isinstance(answer, Failure):
-            raise from_failure(answer)
+            raise error_from_failure(answer)
         return answer.results[-1].rows
 
 
-def _name_condition(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
+def _name_filter_sql_condition(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
     condition = _AWAKE_CONDITION if awake else "TRUE"
     return (condition, ()) if pattern in ("", "*") else (f"{condition} AND name GLOB ?", (pattern,))
 
 
-def _member_condition(followers: Collection[str]) -> tuple[str, list[bytes]]:
+def _has_follower_sql_condition(followers: Collection[str]) -> tuple[str, list[bytes]]:
     """Return an SQL condition and its parameters for the databases that have one of the followers as a member.
 
     An encoded name begins with its length, so `follower:1` does not match `follower:10`.
@@ -381,11 +401,11 @@ def _decode_members(encoded: Value) -> Members | None:
         ) from error
 
 
-def _decode_rebuilt(encoded: Value) -> Rebuilt | None:
+def _decode_recovery_point(encoded: Value) -> RecoveryPoint | None:
     if encoded is None:
         return None
     try:
-        return msgspec.json.decode(str(encoded), type=Rebuilt)
+        return msgspec.json.decode(str(encoded), type=RecoveryPoint)
     except (ValueError, RecursionError) as error:
         raise Corrupt(
             "the catalogue of databases", "a database's recovery record", "the record cannot be decoded"
@@ -411,7 +431,7 @@ def _decode_entry(row: tuple[Value, ...]) -> DatabaseEntry:
         created_us,
         _decode_fork(*fork),
         not state.is_awake,
-        _decode_rebuilt(rebuilt),
+        _decode_recovery_point(rebuilt),
         str(placement),
         state=state,
     )

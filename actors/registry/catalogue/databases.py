@@ -16,13 +16,13 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.errors import DatabaseNotFound, Unreachable
 from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import Rebuilt
+from raylite.policies.rebuilt import RecoveryPoint
 
-_LOCK_WAIT_SECONDS: Final = 2 * limits.START_SECONDS
+_LOCK_WAIT_SECONDS: Final = 2 * limits.ACTOR_START_TIMEOUT_SECONDS
 """Time that a change waits for earlier changes to the same database."""
 
 
-class Databases:
+class DatabaseEntryStore:
     """The catalogue's databases, with a lock for each name and an in-memory copy of the awake ones.
 
     Invariant: a task holds a name's lock while it changes that database or starts or stops its actors, and it holds no
@@ -34,40 +34,46 @@ class Databases:
     """
 
     def __init__(self, catalogue: Catalogue, on_in_doubt: Callable[[str], None]) -> None:
-        self.catalogue, self.awake, self._on_write_in_doubt = catalogue, AwakeDatabases(), on_in_doubt
-        self._locks: dict[str, asyncio.Lock] = {}
-        self._lock_users: Counter[str] = Counter()
-        self._stale_names: set[str] = set()
+        self.catalogue, self.awake_databases, self._on_write_in_doubt = (
+            catalogue,
+            AwakeDatabases(),
+            on_in_doubt,
+        )
+        self._locks_by_name: dict[str, asyncio.Lock] = {}
+        self._lock_user_counts: Counter[str] = Counter()
+        self._names_needing_reload: set[str] = set()
 
-    async def load(self) -> None:
+    async def load_awake_databases(self) -> None:
         """Read the awake databases from the catalogue."""
-        for entry in await self.catalogue.all(awake=True):
-            self.awake.put(entry.name, entry)
+        for entry in await self.catalogue.list_databases(awake=True):
+            self.awake_databases.update_entry(entry.name, entry)
 
     @property
     def has_change_in_progress(self) -> bool:
         """Whether a task holds or awaits the lock of any database."""
-        return bool(self._locks)
+        return bool(self._locks_by_name)
 
-    def active(self, name: str) -> DatabaseEntry | None:
+    def find_active(self, name: str) -> DatabaseEntry | None:
         """Return the database if it is known to be active. This needs no lock."""
-        entry = self.awake.by_name.get(name)
+        entry = self.awake_databases.entries_by_name.get(name)
         return (
-            entry if entry and entry.state is DatabaseState.ACTIVE and name not in self._stale_names else None
+            entry
+            if entry and entry.state is DatabaseState.ACTIVE and name not in self._names_needing_reload
+            else None
         )
 
     async def get(self, name: str, database_id: str = "") -> DatabaseEntry:
         """Return the database with this name, and with this id if one is given. Raises `DatabaseNotFound`."""
-        entry = self.active(name) or await self.catalogue.get(name)
+        entry = self.find_active(name) or await self.catalogue.get_by_name(name)
         if database_id not in ("", entry.database_id):
             raise DatabaseNotFound(name)
         return entry
 
     @contextlib.asynccontextmanager
-    async def locked(self, name: str) -> AsyncGenerator[None]:
+    async def lock_name(self, name: str) -> AsyncGenerator[None]:
         """Hold the lock of a database name during the block. Meanwhile the in-memory entry for that name is current."""
-        lock = self._locks.setdefault(name, asyncio.Lock())
-        self._lock_users[name] += 1
+        lock = self._locks_by_name.setdefault(name, asyncio.Lock())
+        self._lock_user_counts[name] += 1
         try:
             try:
                 async with asyncio.timeout(_LOCK_WAIT_SECONDS):
@@ -76,64 +82,64 @@ class Databases:
                 reason = f"an earlier change to the database did not finish within {_LOCK_WAIT_SECONDS:g} s"
                 raise Unreachable(f"database {name!r}", reason) from None
             try:
-                if name in self._stale_names:
-                    await self._reload(name)
+                if name in self._names_needing_reload:
+                    await self._reload_entry(name)
                 yield
             finally:
                 lock.release()
         finally:
-            self._lock_users[name] -= 1
-            if not self._lock_users[name]:
-                del self._locks[name], self._lock_users[name]
+            self._lock_user_counts[name] -= 1
+            if not self._lock_user_counts[name]:
+                del self._locks_by_name[name], self._lock_user_counts[name]
 
     @contextlib.asynccontextmanager
     async def lock_entry(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
         """Lock a database and yield its current entry. Raise `DatabaseNotFound` if it has been deleted."""
-        async with self.locked(entry.name):
+        async with self.lock_name(entry.name):
             yield await self.get(entry.name, entry.database_id)
 
     async def record_members(self, database_id: str, members: Members) -> None:
         """Store the members that a primary reports. This needs no lock, because the members are only a hint."""
-        entry = self.awake.by_id(database_id)
+        entry = self.awake_databases.find_by_id(database_id)
         if entry is not None and entry.members == members:
             return
         await self.catalogue.record_members(database_id, members)
-        entry = self.awake.by_id(database_id)
+        entry = self.awake_databases.find_by_id(database_id)
         if entry is not None and entry.state is DatabaseState.ACTIVE:
-            self.awake.put(entry.name, msgspec.structs.replace(entry, members=members))
+            self.awake_databases.update_entry(entry.name, msgspec.structs.replace(entry, members=members))
 
     # The caller of each of the following methods holds the lock.
 
-    async def commit(self, entry: DatabaseEntry, members: Members | None = None) -> DatabaseEntry:
+    async def commit_entry(self, entry: DatabaseEntry, members: Members | None = None) -> DatabaseEntry:
         """Store a changed entry, with new members if they are given, and return it."""
         with self._mark_stale_on_error(entry.name):
             await self.catalogue.update(entry, members)
-        current = self.awake.by_id(entry.database_id) or entry
+        current = self.awake_databases.find_by_id(entry.database_id) or entry
         entry = msgspec.structs.replace(entry, members=members or current.members)
-        self.awake.put(entry.name, entry)
+        self.awake_databases.update_entry(entry.name, entry)
         return entry
 
     async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
         """Replace a database with its tombstone."""
         with self._mark_stale_on_error(entry.name):
             await self.catalogue.delete(entry, deleted_us)
-        self.awake.put(entry.name, None)
+        self.awake_databases.update_entry(entry.name, None)
 
-    async def rebuild(self, entry: DatabaseEntry, rebuilt: Rebuilt) -> None:
+    async def record_rebuild(self, entry: DatabaseEntry, rebuilt: RecoveryPoint) -> None:
         """Record that a database has lost its log, with the recovery point from which its new log continues."""
         with self._mark_stale_on_error(entry.name):
             await self.catalogue.record_database_rebuild(entry.database_id, rebuilt)
-            await self._reload(entry.name)
+            await self._reload_entry(entry.name)
 
     @contextlib.contextmanager
     def _mark_stale_on_error(self, name: str) -> Generator[None]:
         try:
             yield
         except BaseException:  # a cancelled write may commit too
-            self._stale_names.add(name)
+            self._names_needing_reload.add(name)
             self._on_write_in_doubt(name)
             raise
 
-    async def _reload(self, name: str) -> None:
-        self.awake.put(name, await self.catalogue.find_by_name(name, after_writes=True))
-        self._stale_names.discard(name)
+    async def _reload_entry(self, name: str) -> None:
+        self.awake_databases.update_entry(name, await self.catalogue.find_by_name(name, after_writes=True))
+        self._names_needing_reload.discard(name)

@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable, Sequence
 import msgspec
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.actors import Registrar
+from raylite.actors.ports.actors import InternalRegistryMethods
 from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.primary import Primary
 from raylite.policies.config import Config
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import REGISTRY, PrimaryConfig, Settings
+from raylite.policies.system import REGISTRY_ACTOR_NAME, PrimaryConfig, Settings
 
 
 class CataloguePrimary(Primary):
@@ -34,7 +34,7 @@ class CataloguePrimary(Primary):
         config: PrimaryConfig,
         settings: Settings,
         surroundings: ActorEnvironment,
-        registrar: Registrar,
+        registrar: InternalRegistryMethods,
         opened: Callable[[], Awaitable[None]],
         problems: Callable[[], Sequence[str]],
     ) -> None:
@@ -46,18 +46,18 @@ class CataloguePrimary(Primary):
             actor_ports=given.actor_ports,
         )
         super().__init__(config, msgspec.structs.replace(settings, config=own), surroundings)
-        self._registry, self._opened, self._get_registry_problems = registrar, opened, problems
+        self._registry, self._on_opened, self._get_registry_problems = registrar, opened, problems
 
     def _actor_name(self) -> str:
-        return REGISTRY
+        return REGISTRY_ACTOR_NAME
 
-    def registrar(self) -> Registrar:
+    def registrar(self) -> InternalRegistryMethods:
         """Return the registry itself, which this primary calls without Ray."""
         return self._registry
 
     async def on_open(self) -> None:
         """Let the registry open the catalogue, now that queries can run."""
-        await self._opened()
+        await self._on_opened()
 
     async def status(self) -> ActorStatus:
         """Return the primary's status with the registry's problems."""
@@ -87,8 +87,9 @@ class CataloguePrimary(Primary):
         leader = self._leader_state()
         return leader is None or leader.voters.has_responsive_quorum(boottime())
 
-    async def has_foreign_archive(self) -> bool:
+    async def has_conflicting_archive(self) -> bool:
         """Return whether the catalogue's archive in cold storage conflicts with this primary's log."""
         return (
-            self.archive_manager is not None and await self.archive_manager.find_foreign_entry() is not None
+            self.archive_manager is not None
+            and await self.archive_manager.find_conflicting_entry() is not None
         )

@@ -18,7 +18,7 @@ class TokenStore:
     """Reads and writes API tokens. A write is durable when its method returns."""
 
     def __init__(self, run: RunStatement) -> None:
-        self._run = run
+        self._run_statement = run
 
     async def add(self, token: Token) -> None:
         """Store a new token. Raises `NotAllowed` if its name is taken, or if there are too many tokens."""
@@ -31,7 +31,7 @@ class TokenStore:
             f" WHERE (SELECT count(*) FROM tokens) < {limits.TOKENS} RETURNING id"
         )
         try:
-            inserted = await self._run(insert, *values)
+            inserted = await self._run_statement(insert, *values)
         except ConstraintError:
             raise NotAllowed(
                 f"creating a second token named {token.name!r}",
@@ -39,20 +39,23 @@ class TokenStore:
             ) from None
         if not inserted:
             raise NotAllowed(f"creating more than {limits.TOKENS:,} tokens", "Revoke unused tokens first.")
-        log.audit(log.AuditRecord("", "create token", token.name, log.DONE))
+        log.write_audit_record(log.AuditRecord("", "create token", token.name, log.AUDIT_OUTCOME_DONE))
 
     async def all(self) -> list[Token]:
         """Return all tokens, sorted by name."""
         columns = "id, name, digest, scope, database_id, created_us, expires_us"
-        return [_decode_token(row) for row in await self._run(f"SELECT {columns} FROM tokens ORDER BY name")]
+        return [
+            _decode_token(row)
+            for row in await self._run_statement(f"SELECT {columns} FROM tokens ORDER BY name")
+        ]
 
     async def revoke(self, name: str) -> None:
         """Delete the token with this name. Raises `NotAllowed` if there is none."""
-        if not await self._run("DELETE FROM tokens WHERE name = ? RETURNING id", name):
+        if not await self._run_statement("DELETE FROM tokens WHERE name = ? RETURNING id", name):
             raise NotAllowed(
                 f"revoking the unknown token {name!r}", "`raylite token list` shows the existing tokens."
             )
-        log.audit(log.AuditRecord("", "revoke token", name, log.DONE))
+        log.write_audit_record(log.AuditRecord("", "revoke token", name, log.AUDIT_OUTCOME_DONE))
 
 
 def _decode_token(row: tuple[Value, ...]) -> Token:

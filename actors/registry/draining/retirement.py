@@ -9,22 +9,22 @@ from typing import Final
 
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.draining.evacuation import run_with_concurrency_limit
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.lifecycle.hibernation import EVICTION_IDLE_SECONDS, Hibernator
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
 from raylite.policies.quorum import Members
-from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, primary_name
 
 _MAX_CONCURRENT_DATABASES: Final = 64
 _DATABASES_PER_PAGE: Final = 8 * _MAX_CONCURRENT_DATABASES
-_REPLACE_SECONDS: Final = 3 * limits.CALL_SECONDS
+_FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS: Final = 3 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 """Time to wait for a primary to replace one follower. After that the primary continues, and is asked again later."""
 _EVACUATION_WAIT_SECONDS: Final = 10.0
 """Maximum time that follower replacement waits for primaries to move off the draining nodes.
@@ -34,45 +34,45 @@ The download of one large database must not delay the other databases.
 _HIBERNATION_ATTEMPTS: Final = 10
 
 
-class FollowerRetirement:
+class DrainingFollowerReplacer:
     """Has each database's primary replace the followers on draining nodes. The catalogue shows what is left to do.
 
     Attributes:
-        problem: Why the last pass did not finish, or "".
+        last_error_message: Why the last pass did not finish, or "".
     """
 
     def __init__(
         self,
         primary: CataloguePrimary,
-        databases: Databases,
+        databases: DatabaseEntryStore,
         surveyor: NodeSurveyor,
         waking: DatabaseWaker,
         hibernation: Hibernator,
         cluster: Cluster,
     ) -> None:
-        self._primary, self._databases, self._surveyor = primary, databases, surveyor
-        self._waker, self._hibernation, self._cluster = waking, hibernation, cluster
-        self._database_slots = asyncio.Semaphore(_MAX_CONCURRENT_DATABASES)
-        self._awaited_spares: set[str] = set()
-        self._followers: Collection[str] = ()
+        self._catalogue_primary, self._databases, self._node_surveyor = primary, databases, surveyor
+        self._database_waker, self._hibernator, self._cluster = waking, hibernation, cluster
+        self._database_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_DATABASES)
+        self._awaited_spare_followers: set[str] = set()
+        self._followers_to_replace: Collection[str] = ()
         self._wakeup = asyncio.Event()
-        self.problem = ""
+        self.last_error_message = ""
 
-    async def remaining(self, followers: Collection[str]) -> int:
+    async def count_remaining_databases(self, followers: Collection[str]) -> int:
         """Return the number of databases, including the catalogue, in which one of the followers is still a member."""
-        in_catalogue = bool(_members_among(self._primary.members, followers))
-        return in_catalogue + await self._databases.catalogue.count_with_members(followers)
+        in_catalogue = bool(_followers_that_are_members(self._catalogue_primary.members, followers))
+        return in_catalogue + await self._databases.catalogue.count_databases_using_followers(followers)
 
-    def replace(self, followers: Collection[str]) -> None:
+    def set_followers_to_replace(self, followers: Collection[str]) -> None:
         """Set the followers to replace in all databases. A running pass over the databases switches to the new set."""
-        self._followers = followers
+        self._followers_to_replace = followers
         if followers:
             self._wakeup.set()
         else:
-            self.problem = ""
+            self.last_error_message = ""
 
     async def run(self, is_quiet: asyncio.Event) -> None:
-        """Replace followers in all databases after each call of `replace`, until cancelled.
+        """Replace followers in all databases after each call of `set_followers_to_replace`, until cancelled.
 
         Each pass first waits a limited time for the event, which is set while no critical move runs.
         """
@@ -84,29 +84,31 @@ class FollowerRetirement:
             self._wakeup.clear()
             try:
                 await self._wait_for_spare_followers()
-                await self._replace_everywhere()
+                await self._replace_in_all_databases()
             except Error as error:
-                self.problem = error.summary
+                self.last_error_message = error.summary
             else:
-                self.problem = ""
+                self.last_error_message = ""
 
     async def _wait_for_spare_followers(self) -> None:
         """Wait for the followers on the other nodes to start. Raise `Unreachable` if there are too few of them.
 
         Without enough replacements, every database would be woken in vain.
         """
-        names = [site.follower for site in await self._surveyor.available_sites()]
+        names = [site.follower for site in await self._node_surveyor.available_follower_sites()]
         if len(names) < limits.FOLLOWERS:
             raise Unreachable(
                 "waiting for followers to start", f"the other nodes have {len(names)} of {limits.FOLLOWERS}"
             )
         starting = (
-            self._cluster.actor(Service, one).endpoint() for one in names if one not in self._awaited_spares
+            self._cluster.actor_proxy(ActorService, one).endpoint()
+            for one in names
+            if one not in self._awaited_spare_followers
         )
         await asyncio.gather(*starting, return_exceptions=True)
-        self._awaited_spares = {*names}
+        self._awaited_spare_followers = {*names}
 
-    async def _replace_everywhere(self) -> None:
+    async def _replace_in_all_databases(self) -> None:
         """Replace the followers in every database.
 
         The catalogue and the awake databases come first, because only they have writes that are not uploaded.
@@ -114,20 +116,20 @@ class FollowerRetirement:
         failure: Error | None = None
         awake = [
             one
-            for one in self._databases.awake.by_name.values()
-            if _members_among(one.members, self._followers)
+            for one in self._databases.awake_databases.entries_by_name.values()
+            if _followers_that_are_members(one.members, self._followers_to_replace)
         ]
         batch: Sequence[DatabaseEntry | None] = [None, *awake]
         after, tried = "", {one.name for one in awake}
         while batch:
             try:
-                await run_with_concurrency_limit(self._database_slots, self._replace_in_database, batch)
+                await run_with_concurrency_limit(self._database_semaphore, self._replace_in_database, batch)
             except Error as error:
-                failure, self.problem = failure or error, error.summary
+                failure, self.last_error_message = failure or error, error.summary
             batch = []
             while not batch and (
-                page := await self._databases.catalogue.page_with_members(
-                    self._followers, after, _DATABASES_PER_PAGE
+                page := await self._databases.catalogue.list_page_using_followers(
+                    self._followers_to_replace, after, _DATABASES_PER_PAGE
                 )
             ):
                 after, batch = page[-1].name, [one for one in page if one.name not in tried]
@@ -138,8 +140,10 @@ class FollowerRetirement:
         """Replace the draining nodes' followers in one database, or in the catalogue if `entry` is None."""
         try:
             if entry is None:
-                await self._change_members(REGISTRY, "", self._primary.members)
-            elif _members_among(entry.members, self._followers):
+                await self._ask_primary_to_replace_followers(
+                    REGISTRY_ACTOR_NAME, "", self._catalogue_primary.members
+                )
+            elif _followers_that_are_members(entry.members, self._followers_to_replace):
                 await self._wake_and_replace(entry)
         except DatabaseNotFound:
             return
@@ -148,23 +152,27 @@ class FollowerRetirement:
             raise Unreachable(f"could not replace a follower of database {name!r}", error.summary) from error
 
     async def _wake_and_replace(self, seen: DatabaseEntry) -> None:
-        was_awake = self._databases.active(seen.name) is not None
-        entry = await self._waker.wake(seen.name, briefly=True)
-        await self._change_members(primary_name(entry.name), entry.host, entry.members)
+        was_awake = self._databases.find_active(seen.name) is not None
+        entry = await self._database_waker.wake(seen.name, briefly=True)
+        await self._ask_primary_to_replace_followers(
+            primary_name(entry.name), entry.primary_host, entry.members
+        )
         for _ in range(0 if was_awake else _HIBERNATION_ATTEMPTS):  # a database that is in use stays awake
-            current = self._databases.awake.by_id(entry.database_id)
+            current = self._databases.awake_databases.find_by_id(entry.database_id)
             with contextlib.suppress(Error):
-                if current is None or await self._hibernation.hibernate(
+                if current is None or await self._hibernator.hibernate(
                     current, EVICTION_IDLE_SECONDS, compacts=True
                 ):
                     return
             await asyncio.sleep(EVICTION_IDLE_SECONDS)
 
-    async def _change_members(self, actor: str, host: str, members: Members | None) -> None:
-        primary = self._cluster.actor(Primary, actor, host=host, seconds=_REPLACE_SECONDS)
-        for follower in _members_among(members, self._followers):
+    async def _ask_primary_to_replace_followers(self, actor: str, host: str, members: Members | None) -> None:
+        primary = self._cluster.actor_proxy(
+            Primary, actor, host=host, seconds=_FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS
+        )
+        for follower in _followers_that_are_members(members, self._followers_to_replace):
             await primary.replace_follower(follower)
 
 
-def _members_among(members: Members | None, followers: Collection[str]) -> list[str]:
+def _followers_that_are_members(members: Members | None, followers: Collection[str]) -> list[str]:
     return [one.follower for one in members.all_members if one.follower in followers] if members else []

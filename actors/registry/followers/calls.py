@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry.supervision.supervisor import PROBE_SECONDS
+from raylite.actors.registry.supervision.supervisor import FOLLOWER_PROBE_TIMEOUT_SECONDS
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
@@ -17,15 +17,15 @@ SendRequest = Callable[[str, Payload], Awaitable[object]]
 """Sends one request to the named actor and returns the response, or raises an `Error`."""
 
 
-Dial = Callable[[str], Coroutine[object, object, Connection]]
+DialActor = Callable[[str], Coroutine[object, object, Connection]]
 """Opens a connection to the named actor, or raises an `Error`."""
 
 
 class FollowerClient:
     """Sends requests to followers by name. `catalogue_id` is the id of the catalogue's database."""
 
-    def __init__(self, ask: SendRequest, dial: Dial, catalogue_id: str) -> None:
-        self._ask, self._dial, self._catalogue_id = ask, dial, catalogue_id
+    def __init__(self, ask: SendRequest, dial: DialActor, catalogue_id: str) -> None:
+        self._send_request, self._dial, self._catalogue_id = ask, dial, catalogue_id
         self._shared_connections: dict[str, asyncio.Task[Connection]] = {}
 
     async def call_on_shared_connection(self, follower: str, message: m.Join | m.Bootstrap) -> object:
@@ -36,33 +36,37 @@ class FollowerClient:
         shared_dial = self._shared_connections.get(follower)
         if shared_dial is not None:
             try:
-                return await (await asyncio.shield(shared_dial)).call(message, limits.CONNECT_SECONDS)
+                return await (await asyncio.shield(shared_dial)).call(message, limits.CONNECT_TIMEOUT_SECONDS)
             except Error:
                 if self._shared_connections.get(follower) is shared_dial:
-                    _close_dial(self._shared_connections.pop(follower))
+                    _cancel_dial_or_close_connection(self._shared_connections.pop(follower))
         if follower not in self._shared_connections:
             self._shared_connections[follower] = asyncio.create_task(self._dial(follower))
         return await (await asyncio.shield(self._shared_connections[follower])).call(
-            message, limits.CALL_SECONDS
+            message, limits.ACTOR_CALL_TIMEOUT_SECONDS
         )
 
     def close(self) -> None:
         """Close the shared connections."""
         for dial in self._shared_connections.values():
-            _close_dial(dial)
+            _cancel_dial_or_close_connection(dial)
 
-    async def ask(self, follower: str, message: m.InspectLog | m.Drop | m.CheckLogs | m.ReadChunks) -> object:
+    async def send_request(
+        self, follower: str, message: m.InspectLog | m.Drop | m.CheckLogs | m.ReadChunks
+    ) -> object:
         """Send a request and return the response, or raise an `Error`."""
-        return await self._ask(follower, message)
+        return await self._send_request(follower, message)
 
-    async def inspect(self, database_id: str, member: Member) -> object:
+    async def inspect_log(self, database_id: str, member: Member) -> object:
         """Return the state of a database's log on one member, or raise an `Error`."""
-        return await self.ask(member.follower, m.InspectLog(database_id))
+        return await self.send_request(member.follower, m.InspectLog(database_id))
 
-    async def responding(self, followers: Sequence[str]) -> list[str]:
+    async def find_responsive_followers(self, followers: Sequence[str]) -> list[str]:
         """Probe the followers, and return the names of those that respond."""
         probes = (
-            asyncio.wait_for(self.ask(one, m.InspectLog(self._catalogue_id)), PROBE_SECONDS)
+            asyncio.wait_for(
+                self.send_request(one, m.InspectLog(self._catalogue_id)), FOLLOWER_PROBE_TIMEOUT_SECONDS
+            )
             for one in followers
         )
         answers = await asyncio.gather(*probes, return_exceptions=True)
@@ -73,7 +77,7 @@ class FollowerClient:
         ]
 
 
-def _close_dial(dial: asyncio.Task[Connection]) -> None:
+def _cancel_dial_or_close_connection(dial: asyncio.Task[Connection]) -> None:
     if not dial.done():
         dial.cancel()
     elif not dial.cancelled() and dial.exception() is None:

@@ -12,42 +12,42 @@ from collections.abc import Awaitable, Callable, Collection
 
 import msgspec
 
-from raylite.actors.cold.archive import Archive, strip_corruption_prefix
+from raylite.actors.cold.archive import Archive, shorten_corrupt_error_summary
 from raylite.actors.cold.catch_up import open_archive
-from raylite.actors.cold.names import folder
-from raylite.actors.cold.recovery import RescueStore, archive_recovery_entry, plan_recovery
+from raylite.actors.cold.names import archive_folder
+from raylite.actors.cold.recovery import RecoveryStagingStore, archive_recovery_entry, plan_recovery
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.uploader import chunks_before_clock_regression
 from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.policies import limits
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Corrupt, Error, NotAllowed
 from raylite.policies.quorum import Member, Members, is_quorum
-from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
+from raylite.policies.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
 from raylite.policies.system import REGISTRY_DATABASE, Settings
 
 CallFollower = Callable[[str, m.InspectLog | m.CheckLogs | m.ReadChunks], Awaitable[object]]
 """Sends a request to the named follower and returns the response, or raises an `Error`."""
 
 
-class RemainingLogs(msgspec.Struct, frozen=True):
+class SurvivingFollowerLogs(msgspec.Struct, frozen=True):
     """The logs that followers still hold of a database that has lost its quorum.
 
-    `longest` names the follower with the longest log, or is "".
+    `follower_with_longest_log` names the follower with the longest log, or is "".
     """
 
     members: Members
-    logs: dict[str, m.LogStatus]
-    longest: str
+    logs_by_follower: dict[str, m.LogStatus]
+    follower_with_longest_log: str
 
 
-_UNREAD_RECOVERY_POINT = Rebuilt("", 0, problem="cold storage has not been read yet")
+_PLACEHOLDER_RECOVERY_POINT = RecoveryPoint("", 0, problem="cold storage has not been read yet")
 
 
-def _format_retry_problem(error: Error) -> str:
+def _format_recovery_retry_message(error: Error) -> str:
     """Return the message that the status shows while a recovery is being retried after this error."""
     return f"recovery from cold storage failed and will be retried: {error.summary}"
 
@@ -58,7 +58,7 @@ class DatabaseRebuilder:
     `rebuilt` is the catalogue's own recovery point, or None if the system was never rebuilt.
 
     Attributes:
-        problem: Why the recovery of the system is waiting, or "".
+        last_error_message: Why the recovery of the system is waiting, or "".
     """
 
     def __init__(
@@ -66,43 +66,47 @@ class DatabaseRebuilder:
         catalogue: Catalogue,
         settings: Settings,
         registry_id: str,
-        rebuilt: Rebuilt | None,
+        rebuilt: RecoveryPoint | None,
         ask: CallFollower,
     ) -> None:
-        self._catalogue, self._settings, self._ask = catalogue, settings, ask
-        self._registry_id, self._catalogue_recovery_point = registry_id, rebuilt
-        self.problem = ""
-        self._recovery_points: dict[str, Rebuilt] = {}
+        self._catalogue, self._settings, self._call_follower = catalogue, settings, ask
+        self._catalogue_database_id, self._catalogue_recovery_point = registry_id, rebuilt
+        self.last_error_message = ""
+        self._recovery_points: dict[str, RecoveryPoint] = {}
 
     async def run(self) -> None:
         """Record the recovery points of all databases, once per rebuilt system. Retry while cold storage fails."""
         system_id = self._settings.system_id
-        while self._catalogue_recovery_point is not None and not await self._catalogue.was_rebuilt_for(
-            system_id
+        while (
+            self._catalogue_recovery_point is not None
+            and not await self._catalogue.has_recorded_system_rebuild(system_id)
         ):
             try:
                 await self._record_recovery_points(system_id)
             except Error as error:  # even for denied access, because the registry cannot open without it
-                self.problem = _format_retry_problem(error)
+                self.last_error_message = _format_recovery_retry_message(error)
                 await asyncio.sleep(limits.COLD_RETRY_SECONDS)
-        self.problem = ""
+        self.last_error_message = ""
 
     async def _record_recovery_points(self, system_id: str) -> None:
         """Read each database's recovery point from cold storage, and record all of them in the catalogue.
 
         A retry reuses the points that were read already, because each read takes about a second.
         """
-        entries, slots = await self._catalogue.all(), asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS)
+        entries, slots = (
+            await self._catalogue.list_databases(),
+            asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS),
+        )
 
         async def read_point(entry: DatabaseEntry) -> None:
             async with slots:
-                if self._recovery_points.get(entry.database_id, _UNREAD_RECOVERY_POINT).problem:
+                if self._recovery_points.get(entry.database_id, _PLACEHOLDER_RECOVERY_POINT).problem:
                     try:
                         self._recovery_points[entry.database_id] = await asyncio.to_thread(
-                            self._recovery_point_or_problem, entry
+                            self._read_recovery_point_tolerating_corruption, entry
                         )
                     except Error as error:
-                        self.problem = _format_retry_problem(
+                        self.last_error_message = _format_recovery_retry_message(
                             error
                         )  # now, because the other reads may take long
                         raise
@@ -110,11 +114,11 @@ class DatabaseRebuilder:
         for failed in await asyncio.gather(*map(read_point, entries), return_exceptions=True):
             if failed is not None:
                 raise failed
-        await self._catalogue.rebuild(system_id, self._recovery_points)
+        await self._catalogue.record_system_rebuild(system_id, self._recovery_points)
 
     async def choose_recovery_point(
         self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
-    ) -> Rebuilt:
+    ) -> RecoveryPoint:
         """Return a database's recovery point. See `Registry.recover`. `present` has the followers on live nodes.
 
         First copy to cold storage the entries that only the longest surviving log has. They may have been acknowledged.
@@ -124,41 +128,49 @@ class DatabaseRebuilder:
                 f"recovering database {entry.name!r} without cold storage",
                 "Recovery rebuilds a database from cold storage, which is turned off for this system.",
             )
-        left = await self.inspect_remaining_logs(entry, present, gone)
-        if left.longest:
+        left = await self.inspect_surviving_logs(entry, present, gone)
+        if left.follower_with_longest_log:
             if entry.members is not None:  # otherwise the recorded recovery point needs the rescued entries
-                await self._drop_stale_rescue(entry.database_id, left.logs[left.longest])
-            await self._rescue_entries(entry.database_id, left.longest, left.logs[left.longest].incarnation)
+                await self._discard_stale_rescued_entries(
+                    entry.database_id, left.logs_by_follower[left.follower_with_longest_log]
+                )
+            await self._rescue_unarchived_entries(
+                entry.database_id,
+                left.follower_with_longest_log,
+                left.logs_by_follower[left.follower_with_longest_log].incarnation,
+            )
         found = await asyncio.to_thread(self._read_recovery_point, entry)
-        held = (Member(one, log.incarnation) for one, log in left.logs.items())
+        held = (Member(one, log.incarnation) for one, log in left.logs_by_follower.items())
         recorded = entry.members.all_members if entry.members else ()
         return msgspec.structs.replace(
             found, former=tuple(sorted({*left.members.all_members, *recorded, *held}))
         )
 
-    async def inspect_remaining_logs(
+    async def inspect_surviving_logs(
         self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
-    ) -> RemainingLogs:
+    ) -> SurvivingFollowerLogs:
         """Ask the followers which logs they still hold of a database.
 
         Raise `NotAllowed` unless the database has certainly lost its quorum.
         """
         recorded = entry.members.all_members if entry.members else ()
         asked = sorted({*present, *(one.follower for one in recorded)}.difference(gone))
-        requests = (self._ask(one, m.InspectLog(entry.database_id)) for one in asked)
+        requests = (self._call_follower(one, m.InspectLog(entry.database_id)) for one in asked)
         answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
         logs = {one: answer for one, answer in answers.items() if isinstance(answer, m.LogStatus)}
         longest = max(logs, key=lambda one: (logs[one].tail.epoch, logs[one].tail.sequence), default="")
         members = logs[longest].members if longest else entry.members
-        if members is None and entry.rebuilt and entry.rebuilt.problem:  # cold storage may be repaired by now
-            return RemainingLogs(Members(()), logs, longest)
+        if (
+            members is None and entry.last_recovery and entry.last_recovery.problem
+        ):  # cold storage may be repaired by now
+            return SurvivingFollowerLogs(Members(()), logs, longest)
         if members is None:
             raise NotAllowed(
                 f"recovering database {entry.name!r} before it has followers",
                 "The database needs no recovery. raylite assigns its followers at the next query.",
             )
         await self._check_quorum_lost(entry, members, gone)
-        return RemainingLogs(members, logs, longest)
+        return SurvivingFollowerLogs(members, logs, longest)
 
     async def _check_quorum_lost(self, entry: DatabaseEntry, members: Members, gone: Collection[str]) -> None:
         """Raise `NotAllowed` if a quorum has the log, or if an unresponsive follower may have acknowledged writes.
@@ -169,7 +181,8 @@ class DatabaseRebuilder:
         recorded = entry.members.all_members if entry.members else ()
         asked = [one for one in dict.fromkeys((*recorded, *members.all_members)) if one.follower not in gone]
         requests = (
-            self._ask(one.follower, m.CheckLogs("", ((entry.database_id, one.incarnation),))) for one in asked
+            self._call_follower(one.follower, m.CheckLogs("", ((entry.database_id, one.incarnation),)))
+            for one in asked
         )
         answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
         holding = [one for one in members.all_members if answers.get(one) == m.MissingLogs("", ())]
@@ -187,48 +200,52 @@ class DatabaseRebuilder:
                 f"If they are permanently lost, run `raylite recover {entry.name} --gone {names}`.",
             )
 
-    async def _drop_stale_rescue(self, database_id: str, log: m.LogStatus) -> None:
+    async def _discard_stale_rescued_entries(self, database_id: str, log: m.LogStatus) -> None:
         """Discard the entries that a failed recovery copied to cold storage, if the follower's `log` is newer."""
 
         def drop() -> None:
-            rescue = RescueStore(self._open_archive(database_id).store, database_id)
+            rescue = RecoveryStagingStore(self._open_archive(database_id).store, database_id)
             if rescue.last_staged_entry < (log.tail.epoch, log.tail.sequence):
-                rescue.discard_staged()
+                rescue.discard_staged_segments()
 
         await asyncio.to_thread(drop)
 
-    async def _rescue_entries(self, database_id: str, follower: str, incarnation: str) -> None:
-        archive = self._archive_with_rescue(database_id)
+    async def _rescue_unarchived_entries(self, database_id: str, follower: str, incarnation: str) -> None:
+        archive = self._open_archive_with_rescued_entries(database_id)
         held = await asyncio.to_thread(archive.inspect)
         if held is None:
-            await asyncio.to_thread(archive.bootstrap, SnapshotUpload(token_hex(8), boottime))
-        after, last_us = (held.newest.bookmark, held.last_us) if held else (origin(database_id), 0)
+            await asyncio.to_thread(archive.upload_empty_snapshot, SnapshotUpload(token_hex(8), boottime))
+        after, last_us = (
+            (held.newest_restore_point.bookmark, held.last_timestamp_us)
+            if held
+            else (initial_bookmark(database_id), 0)
+        )
         while True:
-            found = await self._ask(
-                follower, m.ReadChunks(database_id, incarnation, after, limits.READ_BYTES)
+            found = await self._call_follower(
+                follower, m.ReadChunks(database_id, incarnation, after, limits.FOLLOWER_LOG_READ_BYTES)
             )
             if not isinstance(found, m.Chunks) or not found.chunks:
                 return
             chunks = chunks_before_clock_regression(found.chunks, last_us)
-            segment = await asyncio.to_thread(archive.upload, after, chunks)
-            after, last_us = segment.last, segment.last_us
+            segment = await asyncio.to_thread(archive.upload_segment, after, chunks)
+            after, last_us = segment.last_position, segment.last_timestamp_us
 
-    def _recovery_point_or_problem(self, entry: DatabaseEntry) -> Rebuilt:
+    def _read_recovery_point_tolerating_corruption(self, entry: DatabaseEntry) -> RecoveryPoint:
         try:
             return self._read_recovery_point(entry)
         except Corrupt as error:
-            return Rebuilt("", 0, problem=error.summary)
+            return RecoveryPoint("", 0, problem=error.summary)
 
-    def _read_recovery_point(self, entry: DatabaseEntry) -> Rebuilt:
+    def _read_recovery_point(self, entry: DatabaseEntry) -> RecoveryPoint:
         """Read a database's recovery point from cold storage.
 
         Raise `Corrupt` for a fork without an archive, because a fork's archive is written before its catalogue entry.
         """
-        found = plan_recovery(self._archive_with_rescue(entry.database_id))
-        if entry.fork is not None and found.bookmark == str(origin(entry.database_id)):
+        found = plan_recovery(self._open_archive_with_rescued_entries(entry.database_id))
+        if entry.fork_origin is not None and found.bookmark == str(initial_bookmark(entry.database_id)):
             raise Corrupt(
                 "cold storage",
-                folder(entry.database_id),
+                archive_folder(entry.database_id),
                 "the database is a fork, and all of its objects are missing",
             )
         return found
@@ -239,37 +256,41 @@ class DatabaseRebuilder:
         Raises:
             Corrupt: The database cannot be rebuilt.
         """
-        if entry.rebuilt is None:
+        if entry.last_recovery is None:
             return
-        if entry.rebuilt.problem:
+        if entry.last_recovery.problem:
             raise Corrupt(
                 "cold storage",
                 f"database {entry.name!r}",
                 "the database could not be rebuilt: "
-                f"{strip_corruption_prefix(entry.rebuilt.problem).removesuffix('.')}",
+                f"{shorten_corrupt_error_summary(entry.last_recovery.problem).removesuffix('.')}",
                 f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
             )
-        await asyncio.to_thread(self._write_log_base, entry.database_id, entry.rebuilt)
+        await asyncio.to_thread(self._write_log_base_blocking, entry.database_id, entry.last_recovery)
 
-    def _write_log_base(self, database_id: str, rebuilt: Rebuilt) -> None:
+    def _write_log_base_blocking(self, database_id: str, rebuilt: RecoveryPoint) -> None:
         archive = self._open_archive(database_id)
-        RescueStore(archive.store, database_id).publish()
+        RecoveryStagingStore(archive.store, database_id).publish_staged_segments()
         archive_recovery_entry(archive, rebuilt, SnapshotUpload(token_hex(8), boottime))
 
-    def _archive_with_rescue(self, database_id: str) -> Archive:
+    def _open_archive_with_rescued_entries(self, database_id: str) -> Archive:
         """Return a database's archive, including the entries that a recovery has copied from a surviving follower."""
-        return Archive(RescueStore(self._open_archive(database_id).store, database_id), database_id)
+        return Archive(RecoveryStagingStore(self._open_archive(database_id).store, database_id), database_id)
 
     def _open_archive(self, database_id: str) -> Archive:
         return open_archive(self._settings.cold, self._settings.system_id, database_id)
 
-    async def report(self) -> Recovery:
+    async def build_recovery_report(self) -> RecoveryReport:
         """Return the recovered databases with their recovery points."""
-        entries, deleted = await self._catalogue.all(), await self._catalogue.tombstone_ids()
-        ids = [self._registry_id, *(one.database_id for one in entries)]
+        entries, deleted = await self._catalogue.list_databases(), await self._catalogue.tombstone_ids()
+        ids = [self._catalogue_database_id, *(one.database_id for one in entries)]
         known = (*ids, *deleted)
         own = self._catalogue_recovery_point and RebuiltDatabase(
-            REGISTRY_DATABASE, self._registry_id, self._catalogue_recovery_point
+            REGISTRY_DATABASE, self._catalogue_database_id, self._catalogue_recovery_point
         )
-        found = [RebuiltDatabase(one.name, one.database_id, one.rebuilt) for one in entries if one.rebuilt]
-        return Recovery((own, *found) if own else tuple(found), known)
+        found = [
+            RebuiltDatabase(one.name, one.database_id, one.last_recovery)
+            for one in entries
+            if one.last_recovery
+        ]
+        return RecoveryReport((own, *found) if own else tuple(found), known)

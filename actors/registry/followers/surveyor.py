@@ -14,22 +14,22 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.placement.storage_nodes import (
-    FULL_GROWTH,
-    NO_GROWTH,
-    NodeGrowth,
-    SurveyScope,
+    ALL_USEFUL_NODES,
+    NO_EXTRA_NODES,
+    ExtraNodeRequest,
+    JournalScanScope,
     serving_nodes,
     usable_nodes,
 )
-from raylite.policies.system import FollowerSite, Node, NodeSuitability
+from raylite.policies.system import FollowerLocation, Node, NodeSuitability
 
 Clock = Callable[[], float]
 
 
-class _ScanRetry(msgspec.Struct, frozen=True):
+class _DiskScanRetry(msgspec.Struct, frozen=True):
     """The time at which a node's failed disk scan is retried, and the length of the current backoff."""
 
-    due: float
+    due_at: float
     seconds: float
 
 
@@ -37,199 +37,218 @@ class NodeSurveyor:
     """Keeps an actor running for each follower on a live node, and starts followers on more nodes when needed.
 
     The surveyor scans a node's disk once when the node joins, because the node may have brought a journal. It uses the
-    node only for a reason that `storage_nodes.nodes_to_take` accepts. With virtual regions there is only one node, and
-    no scan.
+    node only for a reason that `storage_nodes.nodes_for_new_followers` accepts. With virtual regions there is only one
+    node, and no scan.
 
     Attributes:
-        sites: The current or last location of each follower.
-        retired_followers: The followers that a drain has stopped, or is about to stop.
+        follower_sites: The current or last location of each follower.
+        drained_followers: The followers that a drain has stopped, or is about to stop.
     """
 
     def __init__(
-        self, cluster: Cluster, sites: Sequence[FollowerSite], virtual: Sequence[str], clock: Clock = boottime
+        self,
+        cluster: Cluster,
+        sites: Sequence[FollowerLocation],
+        virtual: Sequence[str],
+        clock: Clock = boottime,
     ) -> None:
-        self.sites = tuple(sites)
-        self.retired_followers: set[str] = set()
+        self.follower_sites = tuple(sites)
+        self.drained_followers: set[str] = set()
         self._disk_problems: tuple[str, ...] = ()
-        self._check_problems: tuple[str, ...] = ()
-        self._cluster, self._virtual_regions, self._clock = cluster, tuple(virtual), clock
+        self._node_check_errors: tuple[str, ...] = ()
+        self._cluster, self._simulated_regions, self._clock = cluster, tuple(virtual), clock
         self._scanned_nodes = {site.node for site in sites}
         self._follower_added_at: dict[str, float] = {}
-        self._scan_retries: dict[str, _ScanRetry] = {}
+        self._disk_scan_retries: dict[str, _DiskScanRetry] = {}
         self._draining_at_last_survey: dict[str, bool] | None = None
         self._too_few_followers_since: float | None = None
         self._survey_lock = asyncio.Lock()
         self._live_nodes_by_id: dict[str, Node] = {}
-        self._cached_serving_nodes: Sequence[Node] = ()
+        self._cached_nodes_for_actors: Sequence[Node] = ()
 
     async def check_nodes(self) -> None:
         """Check the nodes and start missing followers. Record a failure in `problems` instead of raising it."""
         try:
             await self._start_followers_and_survey()
         except Error as error:
-            self._check_problems = (f"could not check the nodes and their followers: {error.summary}",)
+            self._node_check_errors = (f"could not check the nodes and their followers: {error.summary}",)
         else:
-            self._check_problems = ()
+            self._node_check_errors = ()
 
     @property
     def problems(self) -> tuple[str, ...]:
         """The error of the last `check_nodes`, or else the disks that the last scan found unusable."""
-        return self._check_problems or self._disk_problems
+        return self._node_check_errors or self._disk_problems
 
     async def live_nodes(self, *, cached: bool = False) -> Sequence[Node]:
         """Return all live nodes. With `cached`, reuse the last list that Ray returned, which saves a call."""
         await self._refresh_nodes(cached=cached)
         return [*self._live_nodes_by_id.values()]
 
-    async def serving_nodes(self, *, cached: bool = False) -> Sequence[Node]:
+    async def nodes_for_actors(self, *, cached: bool = False) -> Sequence[Node]:
         """Return the nodes on which actors start. See `storage_nodes.serving_nodes`."""
         await self._refresh_nodes(cached=cached)
-        return self._cached_serving_nodes
+        return self._cached_nodes_for_actors
 
     @property
-    def has_surveyed(self) -> bool:
+    def has_scanned_disks(self) -> bool:
         """Whether the followers' locations in `sites` are known to be current.
 
         A restarted registry begins with the locations that were passed to its first process.
         """
-        return bool(self._virtual_regions) or self._draining_at_last_survey is not None
+        return bool(self._simulated_regions) or self._draining_at_last_survey is not None
 
     @property
-    def draining(self) -> frozenset[str]:
+    def draining_node_ids(self) -> frozenset[str]:
         """The ids of the nodes that were draining at the last refresh. Empty if all usable nodes are draining."""
-        if all(node.draining for node in self._cached_serving_nodes):
+        if all(node.draining for node in self._cached_nodes_for_actors):
             return frozenset()
         return frozenset(node.id for node in self._live_nodes_by_id.values() if node.draining)
 
     async def regions(self, *, cached: bool = False) -> tuple[str, ...]:
         """Return the regions in which raylite has nodes, or the virtual ones."""
-        if self._virtual_regions:
-            return self._virtual_regions
-        return tuple(dict.fromkeys(node.region for node in await self.serving_nodes(cached=cached)))
+        if self._simulated_regions:
+            return self._simulated_regions
+        return tuple(dict.fromkeys(node.region for node in await self.nodes_for_actors(cached=cached)))
 
-    async def sites_on_live_nodes(self, *, cached: bool = False) -> tuple[FollowerSite, ...]:
+    async def follower_sites_on_live_nodes(self, *, cached: bool = False) -> tuple[FollowerLocation, ...]:
         """Return the locations of the followers on live nodes, except for followers that a drain has stopped."""
         await self._refresh_nodes(cached=cached)
         return tuple(
             msgspec.structs.replace(site, suitability=self._live_nodes_by_id[site.node].suitability)
-            for site in self.sites
-            if site.node in self._live_nodes_by_id and site.follower not in self.retired_followers
+            for site in self.follower_sites
+            if site.node in self._live_nodes_by_id and site.follower not in self.drained_followers
         )
 
-    async def available_sites(self, *, cached: bool = False) -> tuple[FollowerSite, ...]:
+    async def available_follower_sites(self, *, cached: bool = False) -> tuple[FollowerLocation, ...]:
         """Return the locations of the followers that may join a database. Their nodes are alive and not draining."""
-        present = await self.sites_on_live_nodes(cached=cached)
-        draining = self.draining
+        present = await self.follower_sites_on_live_nodes(cached=cached)
+        draining = self.draining_node_ids
         return tuple(site for site in present if site.node not in draining)
 
-    async def take_nodes(self) -> list[str]:
+    async def expand_to_more_nodes(self) -> list[str]:
         """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers' names.
 
         Raises an `Error` if that fails.
         """
-        before = {site.follower for site in await self.sites_on_live_nodes()}
-        await self._take_more_nodes(FULL_GROWTH)
-        return [site.follower for site in await self.available_sites() if site.follower not in before]
+        before = {site.follower for site in await self.follower_sites_on_live_nodes()}
+        await self._start_followers_on_more_nodes(ALL_USEFUL_NODES)
+        return [
+            site.follower for site in await self.available_follower_sites() if site.follower not in before
+        ]
 
-    async def add_node(self) -> None:
+    async def start_follower_on_unused_node(self) -> None:
         """Start a follower on one more node, if any is unused, to replace another follower. Raises an `Error`."""
         if self._unused_nodes():
-            held = {site.node for site in self.sites if site.node in self._live_nodes_by_id}
+            held = {site.node for site in self.follower_sites if site.node in self._live_nodes_by_id}
             count = sum(self._live_nodes_by_id[node].suitability < NodeSuitability.EXCLUDED for node in held)
-            await self._take_more_nodes(NodeGrowth(count=count + 1))
+            await self._start_followers_on_more_nodes(ExtraNodeRequest(wanted_node_count=count + 1))
 
-    async def cover_regions(self, regions: Collection[str]) -> None:
+    async def ensure_followers_in_regions(self, regions: Collection[str]) -> None:
         """Start a follower in each of these regions in which raylite has no node yet, if possible. Never raises."""
         with contextlib.suppress(Error):  # the caller then uses the nearest region
             if missing := {*regions} - {"", *await self.regions(cached=True)}:
                 await self._refresh_nodes(cached=False)
                 if any(node.region in missing for node in self._unused_nodes()):
-                    await self._take_more_nodes(NodeGrowth(regions=tuple(sorted(missing))))
+                    await self._start_followers_on_more_nodes(
+                        ExtraNodeRequest(wanted_regions=tuple(sorted(missing)))
+                    )
 
-    def is_new(self, follower: str) -> bool:
+    def is_recently_added_follower(self, follower: str) -> bool:
         """Return whether this follower was found or added so recently that its actor may still be starting."""
-        return self._clock() - self._follower_added_at.get(follower, -math.inf) < limits.START_SECONDS
+        return (
+            self._clock() - self._follower_added_at.get(follower, -math.inf)
+            < limits.ACTOR_START_TIMEOUT_SECONDS
+        )
 
     def _unused_nodes(self) -> list[Node]:
-        held = {site.node for site in self.sites}
+        held = {site.node for site in self.follower_sites}
         return [node for node in usable_nodes([*self._live_nodes_by_id.values()]) if node.id not in held]
 
     async def _refresh_nodes(self, *, cached: bool) -> None:
         if not (cached and self._live_nodes_by_id):
             self._live_nodes_by_id = {node.id: node for node in await self._cluster.nodes()}
-            self._update_serving_nodes()
+            self._update_nodes_for_actors()
 
-    def _update_serving_nodes(self) -> None:
+    def _update_nodes_for_actors(self) -> None:
         live = [*self._live_nodes_by_id.values()]
-        self._cached_serving_nodes = serving_nodes(live, {site.node for site in self.sites}) or live
+        self._cached_nodes_for_actors = (
+            serving_nodes(live, {site.node for site in self.follower_sites}) or live
+        )
 
-    async def _take_more_nodes(self, growth: NodeGrowth) -> None:
-        if not self._virtual_regions:
+    async def _start_followers_on_more_nodes(self, growth: ExtraNodeRequest) -> None:
+        if not self._simulated_regions:
             async with self._survey_lock:
-                await self._survey(growth, spare=False)
+                await self._scan_disks_and_start_followers(growth, spare=False)
 
     async def _start_followers_and_survey(self) -> None:
         async with self._survey_lock:
-            available = await self.available_sites()
+            available = await self.available_follower_sites()
             await self._cluster.start_followers(available)
-            if self._virtual_regions:
+            if self._simulated_regions:
                 return
             now, few = self._clock(), len(available) < limits.FOLLOWERS
             self._too_few_followers_since = (self._too_few_followers_since or now) if few else None
             is_overdue = (
                 self._too_few_followers_since is not None
-                and now - self._too_few_followers_since >= limits.SPARE_FOLLOWER_SECONDS
+                and now - self._too_few_followers_since >= limits.EXTRA_FOLLOWER_START_DELAY_SECONDS
             )
             if (
                 is_overdue
-                or self._draining_at_last_survey != self._draining_by_node()
+                or self._draining_at_last_survey != self._is_draining_by_node()
                 or self._unscanned_nodes(now)
             ):
-                await self._survey(NO_GROWTH, spare=is_overdue)
+                await self._scan_disks_and_start_followers(NO_EXTRA_NODES, spare=is_overdue)
 
-    def _draining_by_node(self) -> dict[str, bool]:
+    def _is_draining_by_node(self) -> dict[str, bool]:
         """Return whether each live node with a follower is being drained."""
-        draining = self.draining
+        draining = self.draining_node_ids
         return {
-            site.node: site.node in draining for site in self.sites if site.node in self._live_nodes_by_id
+            site.node: site.node in draining
+            for site in self.follower_sites
+            if site.node in self._live_nodes_by_id
         }
 
     def _unscanned_nodes(self, now: float) -> list[str]:
         """Return the ids of the nodes whose disks need a scan: new nodes, and those whose retry is due."""
-        waiting = {node for node, retry in self._scan_retries.items() if now < retry.due}
+        waiting = {node for node, retry in self._disk_scan_retries.items() if now < retry.due_at}
         unscanned = (node for node in self._live_nodes_by_id.values() if node.id not in self._scanned_nodes)
         return [node.id for node in unscanned if not node.draining and node.id not in waiting]
 
-    async def _survey(self, growth: NodeGrowth, *, spare: bool) -> None:
-        live, before = self._live_nodes_by_id, self._draining_by_node()
+    async def _scan_disks_and_start_followers(self, growth: ExtraNodeRequest, *, spare: bool) -> None:
+        live, before = self._live_nodes_by_id, self._is_draining_by_node()
         if any(before.values()) and before != self._draining_at_last_survey:
             # A dead node may return with its journal, but a draining one will not.
-            spare |= len(await self.available_sites(cached=True)) < limits.FOLLOWERS
-        new = self._unscanned_nodes(math.inf if spare or growth.full else self._clock())
-        skipped = tuple(node for node in self._scan_retries if node not in new)
-        found = await self._cluster.survey(
-            self.sites, spare=spare, scope=SurveyScope(growth, tuple(new), skipped)
+            spare |= len(await self.available_follower_sites(cached=True)) < limits.FOLLOWERS
+        new = self._unscanned_nodes(math.inf if spare or growth.wants_all_useful_nodes else self._clock())
+        skipped = tuple(node for node in self._disk_scan_retries if node not in new)
+        found = await self._cluster.scan_disks_and_start_followers(
+            self.follower_sites, spare=spare, scope=JournalScanScope(growth, tuple(new), skipped)
         )
         self._follower_added_at |= {
-            site.follower: self._clock() for site in found.sites if site not in self.sites
+            site.follower: self._clock() for site in found.follower_sites if site not in self.follower_sites
         }
-        self.sites, self._disk_problems = found.sites, found.problems
-        self._update_serving_nodes()
+        self.follower_sites, self._disk_problems = found.follower_sites, found.problems
+        self._update_nodes_for_actors()
         # A node that was lost or drained during the survey causes another one.
-        self._draining_at_last_survey = dict.fromkeys(self._draining_by_node(), False) | before
+        self._draining_at_last_survey = dict.fromkeys(self._is_draining_by_node(), False) | before
         if spare:
             self._too_few_followers_since = None
         self._scanned_nodes = {
-            node for node in (*self._scanned_nodes, *new) if node in live and node not in found.silent
+            node
+            for node in (*self._scanned_nodes, *new)
+            if node in live and node not in found.unresponsive_nodes
         }
-        self._scan_retries = {
+        self._disk_scan_retries = {
             node: retry
-            for node, retry in self._scan_retries.items()
+            for node, retry in self._disk_scan_retries.items()
             if node in live and node not in self._scanned_nodes
         }
-        for node in found.silent:
+        for node in found.unresponsive_nodes:
             # Attempts on a node that raylite may not need become rare, so that the autoscaler can remove the node.
-            is_needed = node in before or (node in live and live[node].storage)
-            last = self._scan_retries.get(node)
-            seconds = limits.SPARE_FOLLOWER_SECONDS if is_needed or last is None else 2 * last.seconds
-            self._scan_retries[node] = _ScanRetry(self._clock() + seconds, seconds)
+            is_needed = node in before or (node in live and live[node].storage_label)
+            last = self._disk_scan_retries.get(node)
+            seconds = (
+                limits.EXTRA_FOLLOWER_START_DELAY_SECONDS if is_needed or last is None else 2 * last.seconds
+            )
+            self._disk_scan_retries[node] = _DiskScanRetry(self._clock() + seconds, seconds)

@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
-from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.lifecycle.hibernation import quiesce
-from raylite.actors.registry.placement.reconciler import Reconciler
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.lifecycle.hibernation import quiesce_primary
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error
@@ -22,30 +22,34 @@ class DatabaseDeleter:
 
     def __init__(
         self,
-        databases: Databases,
-        reconciler: Reconciler,
+        databases: DatabaseEntryStore,
+        reconciler: DatabaseActorReconciler,
         cluster: Cluster,
         clock_us: Callable[[], int],
         *,
         cold: bool,
     ) -> None:
         self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
-        self._clock_us, self._cold = clock_us, cold
+        self._clock_us, self._has_cold_storage = clock_us, cold
 
     async def delete(self, name: str, database_id: str) -> None:
         """Delete a database once its primary has uploaded its last writes. See `Registry.delete`."""
         while True:
             seen = await self._databases.get(name, database_id)
             database_id, instance = seen.database_id, self._reconciler.primary_instance(name)
-            until = await self._quiesce_and_upload(seen) if self._cold and not seen.asleep else math.inf
+            until = (
+                await self._quiesce_and_upload(seen)
+                if self._has_cold_storage and not seen.is_hibernating
+                else math.inf
+            )
             async with self._databases.lock_entry(seen) as entry:
                 has_moved = until < math.inf and self._reconciler.primary_instance(name) is not instance
-                if (seen.asleep and not entry.asleep) or has_moved or boottime() >= until:
+                if (seen.is_hibernating and not entry.is_hibernating) or has_moved or boottime() >= until:
                     continue  # a primary may have acknowledged writes that are not in cold storage
                 try:
                     await self._databases.delete(entry, self._clock_us())
                 except BaseException:  # the database may still exist, and its primary has stopped serving
-                    self._reconciler.restart(name)
+                    self._reconciler.restart_database_actors(name)
                     raise
                 await self._reconciler.reconcile(name)
                 return
@@ -59,16 +63,16 @@ class DatabaseDeleter:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.LAST_UPLOAD_SECONDS):
                 while True:
-                    until = boottime() + limits.QUIESCED_RESTART_SECONDS / 2
+                    until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
                     try:
-                        current = self._databases.awake.by_id(entry.database_id)
+                        current = self._databases.awake_databases.find_by_id(entry.database_id)
                         if current is None:  # it has hibernated or been deleted, so the caller looks again
                             return -math.inf
-                        if await quiesce(self._cluster, current, 0.0, compacts=False):
+                        if await quiesce_primary(self._cluster, current, 0.0, compacts=False):
                             return until
                     except DatabaseNotFound:  # another database has the name by now
                         break
                     except Error:
                         pass
-                    await asyncio.sleep(limits.RETRY_SECONDS)
+                    await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
         return math.inf

@@ -11,26 +11,26 @@ from typing import Final
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.placement.reconciler import Reconciler, has_static_replicas
-from raylite.actors.service.service import Service, SpawnTask
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_static_replicas
+from raylite.actors.service.service import ActorService, SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.errors import Error
 from raylite.policies.hosting import HostReport
 from raylite.policies.placement.hosts import excess_guests
 from raylite.policies.quorum import Members
-from raylite.policies.system import database_of, primary_name
+from raylite.policies.system import database_of_actor, primary_name
 
 EVICTION_IDLE_SECONDS: Final = 0.25
 """Minimum idle time before a host evicts a primary or replica. The client that woke it may still be connecting."""
 _MAX_PENDING_CLOSES_PER_HOST: Final = 64
 """Maximum number of one host's guests that are being closed or are queued for it."""
-_MAX_CONCURRENT_CLOSES: Final = 8
+_MAX_CONCURRENT_ACTOR_CLOSES_PER_HOST: Final = 8
 """Maximum number of one host's actors that upload their logs and close at the same time."""
-_CLOSE_RETRY_SECONDS: Final = 2.0
+_ACTOR_CLOSE_RETRY_SECONDS: Final = 2.0
 """Time before another attempt to close a hosted primary or replica. The host's other guests are tried meanwhile."""
-_REPLICATED_RETRY_SECONDS: Final = 30.0
+_MAX_RETRY_SECONDS_WITH_REPLICAS: Final = 30.0
 """Maximum delay before another attempt to hibernate a database that has replicas.
 
 Its primary can be idle for days while a replica is in use.
@@ -41,29 +41,32 @@ class Hibernator:
     """Stops the primaries and replicas of idle databases, whether dedicated or hosted.
 
     Attributes:
-        seconds: The idle time after which a database hibernates, or 0 if only a full host hibernates databases.
+        hibernate_after_seconds: The idle time after which a database hibernates, or 0 if only a full host hibernates
+            databases.
     """
 
     def __init__(
         self,
-        databases: Databases,
-        reconciler: Reconciler,
+        databases: DatabaseEntryStore,
+        reconciler: DatabaseActorReconciler,
         cluster: Cluster,
         seconds: float,
         spawn: SpawnTask,
         on_hibernated: Callable[[Members], None],
     ) -> None:
         self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
-        self.seconds, self._spawn, self._on_hibernated = seconds, spawn, on_hibernated
-        self._closing: dict[str, set[str]] = {}
-        self._close_slots_by_host: dict[str, asyncio.Semaphore] = {}
-        self._retry_at: dict[str, dict[str, float]] = {}
+        self.hibernate_after_seconds, self._spawn, self._on_hibernated = seconds, spawn, on_hibernated
+        self._closing_actors_by_host: dict[str, set[str]] = {}
+        self._close_semaphore_by_host: dict[str, asyncio.Semaphore] = {}
+        self._close_retry_times_by_host: dict[str, dict[str, float]] = {}
 
     async def hibernate_if_idle(self, entry: DatabaseEntry) -> bool:
         """Hibernate a database if it has been idle for `seconds`. Return whether it hibernated."""
         # With a short idle time, no primary would run long enough to compact its followers' logs.
         return await self.hibernate(
-            entry, self.seconds, compacts=self.seconds < 2 * limits.COMPACTION_DELAY_SECONDS
+            entry,
+            self.hibernate_after_seconds,
+            compacts=self.hibernate_after_seconds < 2 * limits.COMPACTION_DELAY_SECONDS,
         )
 
     async def hibernate(
@@ -75,31 +78,31 @@ class Hibernator:
             Unreachable: Ray's head does not respond, so a wake could not start an actor. An evicted database
                 hibernates nevertheless, because it wakes in a host.
         """
-        if not self._reconciler.is_host_adopted(entry):
+        if not self._reconciler.has_host_received_full_assignments(entry):
             return False
         instance = self._reconciler.primary_instance(entry.name)
         replicas = (self._fetch_idle_seconds(one.actor, one.host) for one in entry.route.replicas)
         primary = (
-            () if entry.host else (self._fetch_idle_seconds(primary_name(entry.name), ""),)
-        )  # `quiesce` checks too
+            () if entry.primary_host else (self._fetch_idle_seconds(primary_name(entry.name), ""),)
+        )  # `quiesce_primary` checks too
         if min(await asyncio.gather(*primary, *replicas), default=math.inf) < idle_seconds:
             return False
         if not is_evicted:
             await self._cluster.nodes()  # only the head can answer this
-        members = await quiesce(self._cluster, entry, idle_seconds, compacts=compacts)
+        members = await quiesce_primary(self._cluster, entry, idle_seconds, compacts=compacts)
         if members is None:
             return False
         until = (
-            boottime() + limits.QUIESCED_RESTART_SECONDS / 2
+            boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
         )  # later, the primary restarts and accepts writes
         async with self._databases.lock_entry(entry) as now:
             is_same_primary = self._reconciler.primary_instance(entry.name) is instance
             if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:
                 return False
             try:
-                await self._databases.commit(now.with_state(DatabaseState.HIBERNATED), members)
+                await self._databases.commit_entry(now.with_state(DatabaseState.HIBERNATED), members)
             except BaseException:
-                self._reconciler.restart(entry.name)
+                self._reconciler.restart_database_actors(entry.name)
                 raise
             self._on_hibernated(members)
             await self._reconciler.reconcile(entry.name)
@@ -108,8 +111,10 @@ class Hibernator:
     def unclosable_guests(self, host: str) -> tuple[str, ...]:
         """Return the guests of a host that recently could not be closed."""
         now = boottime()
-        self._retry_at[host] = {actor: at for actor, at in self._retry_at.get(host, {}).items() if at > now}
-        return tuple(self._retry_at[host])
+        self._close_retry_times_by_host[host] = {
+            actor: at for actor, at in self._close_retry_times_by_host.get(host, {}).items() if at > now
+        }
+        return tuple(self._close_retry_times_by_host[host])
 
     def on_host_report(self, host: str, report: HostReport) -> None:
         """Close a host's actors that are due to hibernate.
@@ -117,32 +122,36 @@ class Hibernator:
         If the host is nearly full, also close the longest idle ones.
         """
         awake, closing, kept = (
-            self._databases.awake,
-            self._closing.setdefault(host, set()),
+            self._databases.awake_databases,
+            self._closing_actors_by_host.setdefault(host, set()),
             {*self.unclosable_guests(host)},
         )
         leaving = sum(awake.host_of(actor) == host for actor in closing)
-        excess = excess_guests(awake.load(host) - leaving, report.capacity)
-        for actor, idle_seconds in report.idle:
-            entry = self._databases.active(database_of(actor))
-            if entry is None or entry.hosts.get(actor) != host or actor in closing or actor in kept:
+        excess = excess_guests(awake.occupied_slots(host) - leaving, report.capacity)
+        for actor, idle_seconds in report.idle_actors:
+            entry = self._databases.find_active(database_of_actor(actor))
+            if entry is None or entry.hosts_by_actor.get(actor) != host or actor in closing or actor in kept:
                 continue
             is_primary = actor == primary_name(entry.name)
             # A replica waits longer, because it usually closes with its database.
-            due_seconds = max(self.seconds, limits.MIN_AWAKE_SECONDS) * (1 if is_primary else 2)
-            is_due = bool(self.seconds) and idle_seconds >= due_seconds
+            due_seconds = max(self.hibernate_after_seconds, limits.MIN_AWAKE_SECONDS) * (
+                1 if is_primary else 2
+            )
+            is_due = bool(self.hibernate_after_seconds) and idle_seconds >= due_seconds
             is_due = is_due and (is_primary or not has_static_replicas(entry))
             is_evicted = excess > 0 and idle_seconds >= EVICTION_IDLE_SECONDS
             if (is_due or is_evicted) and len(closing) < _MAX_PENDING_CLOSES_PER_HOST:
                 excess -= 1
                 closing.add(actor)
-                self._spawn(self._close(host, entry, actor, idle_seconds, is_evicted=is_evicted))
+                self._spawn(self._close_guest(host, entry, actor, idle_seconds, is_evicted=is_evicted))
 
-    async def _close(
+    async def _close_guest(
         self, host: str, entry: DatabaseEntry, actor: str, idle_seconds: float, *, is_evicted: bool
     ) -> None:
         is_closed = False
-        async with self._close_slots_by_host.setdefault(host, asyncio.Semaphore(_MAX_CONCURRENT_CLOSES)):
+        async with self._close_semaphore_by_host.setdefault(
+            host, asyncio.Semaphore(_MAX_CONCURRENT_ACTOR_CLOSES_PER_HOST)
+        ):
             with contextlib.suppress(Error):
                 if actor != primary_name(entry.name) and not has_static_replicas(entry):
                     is_closed = await self._close_replica(entry, actor)
@@ -152,34 +161,38 @@ class Hibernator:
                     )
                 else:
                     is_closed = await self.hibernate_if_idle(entry)
-        self._closing[host].discard(actor)
+        self._closing_actors_by_host[host].discard(actor)
         if not is_closed:
-            seconds = min(idle_seconds / 2, _REPLICATED_RETRY_SECONDS) if entry.route.replicas else 0.0
-            self._retry_at[host][actor] = boottime() + max(seconds, _CLOSE_RETRY_SECONDS)
+            seconds = min(idle_seconds / 2, _MAX_RETRY_SECONDS_WITH_REPLICAS) if entry.route.replicas else 0.0
+            self._close_retry_times_by_host[host][actor] = boottime() + max(
+                seconds, _ACTOR_CLOSE_RETRY_SECONDS
+            )
 
     async def _close_replica(self, entry: DatabaseEntry, actor: str) -> bool:
         async with self._databases.lock_entry(entry) as now:
-            if actor in now.hosts:
-                others = {name: host for name, host in now.hosts.items() if name != actor}
-                await self._databases.commit(now.with_hosts(others))
+            if actor in now.hosts_by_actor:
+                others = {name: host for name, host in now.hosts_by_actor.items() if name != actor}
+                await self._databases.commit_entry(now.with_hosts(others))
                 await self._reconciler.reconcile(entry.name)
         return True
 
     async def _fetch_idle_seconds(self, actor: str, host: str) -> float:
         try:
-            copy = self._cluster.actor(Service, actor, host=host, seconds=limits.LIVENESS_CHECK_SECONDS)
+            copy = self._cluster.actor_proxy(
+                ActorService, actor, host=host, seconds=limits.LIVENESS_CHECK_SECONDS
+            )
             return (await copy.status()).idle_seconds
         except Error:  # an actor that does not respond serves no client
             return math.inf
 
 
-async def quiesce(
+async def quiesce_primary(
     cluster: Cluster, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool
 ) -> Members | None:
     """Quiesce a database's primary if it has been idle for `idle_seconds`.
 
     Return its members, or None if it refuses.
     """
-    seconds = limits.QUIESCE_SECONDS + limits.CALL_SECONDS
-    primary = cluster.actor(Primary, primary_name(entry.name), host=entry.host, seconds=seconds)
+    seconds = limits.QUIESCE_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
+    primary = cluster.actor_proxy(Primary, primary_name(entry.name), host=entry.primary_host, seconds=seconds)
     return await primary.quiesce(entry.database_id, idle_seconds, compacts)

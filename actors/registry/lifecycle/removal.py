@@ -9,7 +9,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.retention import delete_archive, find_orphaned_forks, update_trusted_time
+from raylite.actors.cold.retention import delete_archive, find_orphaned_forks, update_retention_reference_time
 from raylite.actors.cold.store import Store
 from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime
@@ -18,24 +18,24 @@ from raylite.policies.catalogue import Fork
 from raylite.policies.errors import Error, NotAllowed, Unavailable
 from raylite.policies.limits import (
     COLD_CLOCK_SKEW_SECONDS,
-    COLD_GRACE_SECONDS,
     COLD_LONGEST_RETRY_SECONDS,
     COLD_RETENTION_CHECK_SECONDS,
-    FINAL_DROP_SECONDS,
     FOLLOWER_GONE_SECONDS,
+    REPEAT_DATABASE_DROP_DELAY_SECONDS,
+    UNREFERENCED_OBJECT_GRACE_SECONDS,
 )
 from raylite.policies.system import Settings
 
-SendDrop = Callable[[str, m.Drop], Awaitable[object]]
+SendDropRequest = Callable[[str, m.Drop], Awaitable[object]]
 
 
 class FollowerDataRemover:
     """Asks the followers to drop deleted databases, until none of them can hold any data.
 
     A follower drops its log and removes the database's files on its node. Every follower is asked immediately, and
-    again after `FINAL_DROP_SECONDS`, when no pending start of a process can create files any more. An absent follower
-    is asked when it returns. After `FOLLOWER_GONE_SECONDS` it is no longer awaited, because it checks its own logs with
-    the registry on its return.
+    again after `REPEAT_DATABASE_DROP_DELAY_SECONDS`, when no pending start of a process can create files any more. An
+    absent follower is asked when it returns. After `FOLLOWER_GONE_SECONDS` it is no longer awaited, because it checks
+    its own logs with the registry on its return.
 
     With `cold`, a tombstone stays until `ColdStorageRemover` has removed the database's objects too.
 
@@ -43,10 +43,10 @@ class FollowerDataRemover:
         has_pending_tombstones: Whether a tombstone may need another round.
     """
 
-    def __init__(self, catalogue: Catalogue, ask: SendDrop, *, cold: bool) -> None:
+    def __init__(self, catalogue: Catalogue, ask: SendDropRequest, *, cold: bool) -> None:
         self.has_pending_tombstones = True
-        self._catalogue, self._ask, self._cold = catalogue, ask, cold
-        self._confirmed_drops: dict[tuple[str, bool], set[str]] = {}
+        self._catalogue, self._send_drop_request, self._has_cold_storage = catalogue, ask, cold
+        self._followers_that_confirmed_drop: dict[tuple[str, bool], set[str]] = {}
 
     async def run(self, present: Collection[str], now_us: int) -> None:
         """Ask the `present` followers to drop the deleted databases, if any are pending.
@@ -55,18 +55,21 @@ class FollowerDataRemover:
         """
         if not self.has_pending_tombstones:
             return
-        deleted = await self._catalogue.undropped_tombstones()
+        deleted = await self._catalogue.tombstones_awaiting_follower_drop()
         self.has_pending_tombstones, responsive = bool(deleted), set(present)
         for one in deleted:
             seconds = (now_us - one.deleted_us) / 1e6
-            if await self._drop(one, present, responsive, seconds) and seconds >= FINAL_DROP_SECONDS:
-                await self._catalogue.mark_dropped(one.database_id)
-                if not self._cold:
+            if (
+                await self._drop_database_on_followers(one, present, responsive, seconds)
+                and seconds >= REPEAT_DATABASE_DROP_DELAY_SECONDS
+            ):
+                await self._catalogue.mark_dropped_by_followers(one.database_id)
+                if not self._has_cold_storage:
                     await self._catalogue.remove_tombstone(one.database_id)
                 for final in (False, True):
-                    self._confirmed_drops.pop((one.database_id, final), None)
+                    self._followers_that_confirmed_drop.pop((one.database_id, final), None)
 
-    async def _drop(
+    async def _drop_database_on_followers(
         self, deleted: Tombstone, present: Collection[str], responsive: set[str], seconds: float
     ) -> bool:
         """Ask followers to drop a deleted database. Return whether all present followers and former members have.
@@ -74,10 +77,14 @@ class FollowerDataRemover:
         A follower that fails is removed from `responsive`, and is skipped until the next round. `seconds` is the time
         since the deletion.
         """
-        done = self._confirmed_drops.setdefault((deleted.database_id, seconds >= FINAL_DROP_SECONDS), set())
+        done = self._followers_that_confirmed_drop.setdefault(
+            (deleted.database_id, seconds >= REPEAT_DATABASE_DROP_DELAY_SECONDS), set()
+        )
         asked = sorted(responsive - done)
         request = m.Drop(deleted.database_id)
-        answers = await asyncio.gather(*(self._ask(one, request) for one in asked), return_exceptions=True)
+        answers = await asyncio.gather(
+            *(self._send_drop_request(one, request) for one in asked), return_exceptions=True
+        )
         responsive -= {
             one for one, answer in zip(asked, answers, strict=True) if isinstance(answer, BaseException)
         }
@@ -106,7 +113,7 @@ class ColdStorageRemover:
             clone.
 
     Attributes:
-        problem: Why the last round could not remove something, or "".
+        last_error_message: Why the last round could not remove something, or "".
     """
 
     def __init__(
@@ -118,9 +125,9 @@ class ColdStorageRemover:
         open_at: Callable[[str], Store] = open_store,
         is_foreign: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
-        self.problem, self._is_store_unavailable = "", False
-        self._open_store_at, self._has_foreign_archive = open_at, is_foreign
-        self._catalogue, self._follower_removal, self._settings = catalogue, removal, settings
+        self.last_error_message, self._is_store_unavailable = "", False
+        self._open_store_at, self._has_conflicting_archive = open_at, is_foreign
+        self._catalogue, self._follower_data_remover, self._settings = catalogue, removal, settings
         self._clock_us = clock_us
 
     async def run(self) -> None:
@@ -130,15 +137,19 @@ class ColdStorageRemover:
         """
         while self._settings.cold:
             await self.run_once()
-            pause = COLD_RETENTION_CHECK_SECONDS if self.problem else COLD_GRACE_SECONDS
+            pause = (
+                COLD_RETENTION_CHECK_SECONDS if self.last_error_message else UNREFERENCED_OBJECT_GRACE_SECONDS
+            )
             await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_store_unavailable else pause)
 
     async def run_once(self) -> None:
-        """Remove the expired data of deleted databases from cold storage, and record any failures in `problem`."""
+        """Remove the expired data of deleted databases from cold storage, and record any failures in
+        `last_error_message`.
+        """
         problems: list[str] = []
         self._is_store_unavailable = False
         try:
-            store = await asyncio.to_thread(self._open)
+            store = await asyncio.to_thread(self._open_cold_store)
             now = await asyncio.to_thread(store.now)
             skew = now - self._clock_us() / 1e6
             if abs(skew) > COLD_CLOCK_SKEW_SECONDS:
@@ -147,11 +158,11 @@ class ColdStorageRemover:
                     "Deleted databases stay in cold storage until the wrong clock is corrected"
                 )
             else:
-                settled_at = await asyncio.to_thread(update_trusted_time, store, now)
+                settled_at = await asyncio.to_thread(update_retention_reference_time, store, now)
                 if (
                     settled_at is not None
-                    and self._has_foreign_archive is not None
-                    and await self._has_foreign_archive()
+                    and self._has_conflicting_archive is not None
+                    and await self._has_conflicting_archive()
                 ):
                     problems.append(
                         "deleted databases are not removed from cold storage, because cold storage holds a "
@@ -165,9 +176,9 @@ class ColdStorageRemover:
         except Error as error:
             self._is_store_unavailable = isinstance(error, Unavailable)
             problems.append(f"could not remove deleted databases from cold storage: {error.summary}")
-        self.problem = "; ".join(one for one in problems if one)
+        self.last_error_message = "; ".join(one for one in problems if one)
 
-    async def fork(self, former: DeletedDatabase, fork_id: str) -> Fork:
+    async def fork_deleted_database(self, former: DeletedDatabase, fork_id: str) -> Fork:
         """Fork the last state of a deleted database into the archive of `fork_id`. The store's errors propagate.
 
         Raises:
@@ -181,8 +192,8 @@ class ColdStorageRemover:
             )
 
         def make() -> Fork:
-            archive = Archive(self._open(), former.deleted.database_id)
-            seconds = (self._clock_us() - former.deleted.deleted_us) / 1e6
+            archive = Archive(self._open_cold_store(), former.tombstone.database_id)
+            seconds = (self._clock_us() - former.tombstone.deleted_us) / 1e6
             held = archive.inspect() if seconds < self._settings.retention_seconds else None
             if held is None:
                 raise NotAllowed(
@@ -191,8 +202,8 @@ class ColdStorageRemover:
                     "`raylite create` makes an empty database with the same name.",
                 )
             held.check_no_gap()
-            goal = held.newest.bookmark
-            return Fork(former.name, str(goal), fork(archive, fork_id, goal, boottime).state.time_us)
+            goal = held.newest_restore_point.bookmark
+            return Fork(former.name, str(goal), fork(archive, fork_id, goal, boottime).snapshot_state.time_us)
 
         return await asyncio.to_thread(make)
 
@@ -204,7 +215,7 @@ class ColdStorageRemover:
         try:
             segments = await asyncio.to_thread(Archive(store, database_id).list_segments)
             deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SKEW_SECONDS
-            if any(one.modified > deleted_by for _, one in segments):
+            if any(one.modified_at > deleted_by for _, one in segments):
                 return ""  # a clone's original still uploads to it, or the store was copied since
             if await asyncio.to_thread(delete_archive, store, database_id, now):
                 await self._catalogue.remove_tombstone(database_id)
@@ -213,12 +224,12 @@ class ColdStorageRemover:
         return ""
 
     async def _record_abandoned_forks(self, store: Store, now: float) -> None:
-        known = [*await self._catalogue.ids(), *await self._catalogue.tombstone_ids()]
+        known = [*await self._catalogue.database_ids(), *await self._catalogue.tombstone_ids()]
         for one in sorted(await asyncio.to_thread(find_orphaned_forks, store, frozenset(known), now)):
-            await self._catalogue.add_abandoned_fork(one, self._clock_us())
-            self._follower_removal.has_pending_tombstones = True
+            await self._catalogue.add_abandoned_fork_tombstone(one, self._clock_us())
+            self._follower_data_remover.has_pending_tombstones = True
 
-    def _open(self) -> Store:
+    def _open_cold_store(self) -> Store:
         store = self._open_store_at(self._settings.cold)
-        marker.upgrade(store, self._settings.system_id)
+        marker.check_owner_and_upgrade_format(store, self._settings.system_id)
         return store

@@ -5,19 +5,19 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.placement.reconciler import Reconciler, has_static_replicas
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_static_replicas
 from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Overloaded, Unreachable
 
-_WAIT_SECONDS: Final = 0.8 * limits.CALL_SECONDS
+_WAKE_WAIT_SECONDS: Final = 0.8 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 """Time that a request waits for a database to wake.
 
 It is shorter than the call's timeout, so the caller learns the reason for the delay and can call again.
 """
-_START_POLL_SECONDS: Final = 0.05
+_PRIMARY_START_POLL_SECONDS: Final = 0.05
 """Interval at which a wake request checks whether a dedicated primary has left the start queue."""
 _MAX_CONCURRENT_WAKES: Final = 64
 """Maximum number of waking databases that use the catalogue and the hosts at once.
@@ -26,39 +26,41 @@ Their writes fit one group commit.
 """
 _MAX_WAITING_WAKES: Final = 10_000
 
-WakeOutcome = asyncio.Future[DatabaseEntry | Error]
+WakeResultFuture = asyncio.Future[DatabaseEntry | Error]
 
 
 class DatabaseWaker:
     """Wakes hibernating databases. Concurrent callers share one wake, which continues even if they give up."""
 
-    def __init__(self, databases: Databases, reconciler: Reconciler, spawn: SpawnTask) -> None:
+    def __init__(
+        self, databases: DatabaseEntryStore, reconciler: DatabaseActorReconciler, spawn: SpawnTask
+    ) -> None:
         self._databases, self._reconciler, self._spawn = databases, reconciler, spawn
-        self._outcomes: dict[str, WakeOutcome] = {}
-        self._wake_slots = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
+        self._pending_wakes_by_name: dict[str, WakeResultFuture] = {}
+        self._wake_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
 
     async def wake(self, name: str, *, briefly: bool = False) -> DatabaseEntry:
         """Wake a database and return its entry.
 
-        See `Registry.wake`, and `Reconciler.prepare_activation` for `briefly`.
+        See `Registry.wake`, and `DatabaseActorReconciler.prepare_database_wake` for `briefly`.
         """
-        if name not in self._outcomes:
-            entry, instance = self._databases.active(name), self._reconciler.primary_instance(name)
+        if name not in self._pending_wakes_by_name:
+            entry, instance = self._databases.find_active(name), self._reconciler.primary_instance(name)
             if entry and instance and instance.is_started:
                 return entry
-            if len(self._outcomes) >= _MAX_WAITING_WAKES:
+            if len(self._pending_wakes_by_name) >= _MAX_WAITING_WAKES:
                 raise Overloaded(f"{_MAX_WAITING_WAKES:,} databases are waiting to wake.", _MAX_WAITING_WAKES)
-            self._outcomes[name] = asyncio.get_running_loop().create_future()
+            self._pending_wakes_by_name[name] = asyncio.get_running_loop().create_future()
             self._spawn(self._wake(name, briefly=briefly))
         awaited = "a host"
         try:
-            async with asyncio.timeout(_WAIT_SECONDS):
-                outcome = await asyncio.shield(self._outcomes[name])
+            async with asyncio.timeout(_WAKE_WAIT_SECONDS):
+                outcome = await asyncio.shield(self._pending_wakes_by_name[name])
                 if isinstance(outcome, Error):
                     raise outcome
                 awaited = "other databases"
                 while (instance := self._reconciler.primary_instance(name)) and not instance.is_started:  # noqa: ASYNC110
-                    await asyncio.sleep(_START_POLL_SECONDS)
+                    await asyncio.sleep(_PRIMARY_START_POLL_SECONDS)
         except TimeoutError:
             raise Unreachable(
                 f"database {name!r}", f"the database is waking, and may be waiting for {awaited} to start"
@@ -74,20 +76,20 @@ class DatabaseWaker:
         except Error as error:
             outcome = error
         finally:
-            self._outcomes.pop(name).set_result(outcome)
+            self._pending_wakes_by_name.pop(name).set_result(outcome)
 
     async def _start_primary(self, name: str, *, briefly: bool) -> DatabaseEntry:
-        async with self._databases.locked(name):
-            if (entry := self._databases.active(name)) is None:
-                async with self._wake_slots:
+        async with self._databases.lock_name(name):
+            if (entry := self._databases.find_active(name)) is None:
+                async with self._wake_semaphore:
                     entry = await self._databases.get(name)
                 async with (
-                    self._reconciler.prepare_activation(entry, briefly=briefly) as active,
-                    self._wake_slots,
+                    self._reconciler.prepare_database_wake(entry, briefly=briefly) as active,
+                    self._wake_semaphore,
                 ):
-                    entry = await self._databases.commit(active)
-                if not entry.host or has_static_replicas(entry):
-                    self._reconciler.schedule(name)  # for the replicas
+                    entry = await self._databases.commit_entry(active)
+                if not entry.primary_host or has_static_replicas(entry):
+                    self._reconciler.schedule_reconcile(name)  # for the replicas
             # If the database was active already, the caller should learn why the primary does not start.
             await self._reconciler.reconcile(name, replicas=False)
             return entry

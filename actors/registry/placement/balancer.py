@@ -10,24 +10,24 @@ from typing import Final
 from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
-from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.moves import DatabaseMover
-from raylite.actors.service.service import Service, SpawnTask
+from raylite.actors.service.service import ActorService, SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import Config
 from raylite.policies.errors import Error
 from raylite.policies.hosting import HostReport, PlacementMode
 from raylite.policies.placement import promotion
-from raylite.policies.placement.hosts import dedicated_slots, effective_placement_mode
+from raylite.policies.placement.hosts import effective_placement_mode, max_dedicated_databases
 
-_RETRY_SECONDS: Final = 15.0
+_MOVE_RETRY_SECONDS: Final = 15.0
 """Time before a failed move is tried again. Each attempt pauses the database's queries."""
 _LOAD_SAMPLE_SECONDS: Final = 10.0
 """Period over which the load of the dedicated databases is measured, while a hosted one waits for a slot."""
-_MAX_CONCURRENT_SAMPLES: Final = 16
+_MAX_CONCURRENT_LOAD_SAMPLES: Final = 16
 
 
 class PlacementBalancer:
@@ -38,140 +38,171 @@ class PlacementBalancer:
 
     def __init__(
         self,
-        databases: Databases,
+        databases: DatabaseEntryStore,
         moves: DatabaseMover,
         cluster: Cluster,
         surveyor: NodeSurveyor,
         config: Config,
         spawn: SpawnTask,
     ) -> None:
-        self._databases, self._mover, self._cluster, self._surveyor = databases, moves, cluster, surveyor
+        self._databases, self._database_mover, self._cluster, self._node_surveyor = (
+            databases,
+            moves,
+            cluster,
+            surveyor,
+        )
         self._config, self._spawn = config, spawn
-        self._busy = promotion.BusyDatabases()
+        self._busy_databases = promotion.BusyDatabases()
         self._databases_to_check: dict[str, None] = {}
-        self._retry_at: dict[str, float] = {}
-        self._no_move_until: dict[str, float] = {}
+        self._move_retry_at_by_database: dict[str, float] = {}
+        self._cooldown_end_by_database: dict[str, float] = {}
         self._wakeup = asyncio.Event()
 
-    def check_placement(self, name: str) -> None:
+    def schedule_placement_check(self, name: str) -> None:
         """Schedule a check that moves a database if it does not run as its `PlacementMode` requires."""
         self._databases_to_check[name] = None
         self._wakeup.set()
 
     def on_host_report(self, host: HostSupervisor, report: HostReport) -> None:
         """Record the load in a host's report, and start to replace the host if one of its guests is stuck."""
-        self._busy.observe(report.busy, boottime())
-        if self._busy.candidates(boottime()):
+        self._busy_databases.record_query_rates(report.busy_actors, boottime())
+        if self._busy_databases.promotion_candidates(boottime()):
             self._wakeup.set()
-        if report.stuck and not host.has_stuck_guest:
+        if report.stuck_actors and not host.has_stuck_guest:
             host.has_stuck_guest = True
-            self._spawn(self._retire_host(host, report.stuck))
+            self._spawn(self._replace_stuck_host(host, report.stuck_actors))
 
     async def run(self) -> None:
         """Move databases until cancelled."""
         self._databases_to_check |= dict.fromkeys(
-            self._databases.awake.by_name
+            self._databases.awake_databases.entries_by_name
         )  # the system's placement may have changed
         while True:
             self._wakeup.clear()
             now = boottime()
-            self._retry_at = {name: at for name, at in self._retry_at.items() if at > now}
-            self._no_move_until = {name: at for name, at in self._no_move_until.items() if at > now}
+            self._move_retry_at_by_database = {
+                name: at for name, at in self._move_retry_at_by_database.items() if at > now
+            }
+            self._cooldown_end_by_database = {
+                name: at for name, at in self._cooldown_end_by_database.items() if at > now
+            }
             for name in [*self._databases_to_check]:
-                if name not in self._retry_at:
+                if name not in self._move_retry_at_by_database:
                     await self._enforce_placement(name)
             with contextlib.suppress(Error):
-                await self._promote_busiest()
+                await self._promote_busiest_to_dedicated()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_RETRY_SECONDS if self._databases_to_check else None):
+                async with asyncio.timeout(_MOVE_RETRY_SECONDS if self._databases_to_check else None):
                     await self._wakeup.wait()
 
-    async def _retire_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
+    async def _replace_stuck_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
         log.write_event(
             log.Event("state", f"replacing {host.name}, because {', '.join(stuck)} cannot be stopped")
         )
         with contextlib.suppress(Error):  # the next report starts another attempt
-            await self._mover.retire_host(host, stuck)
+            await self._database_mover.evacuate_and_replace_host(host, stuck)
         host.has_stuck_guest = False
 
     async def _enforce_placement(self, name: str) -> None:
         del self._databases_to_check[name]
-        entry = self._databases.awake.by_name.get(name)
+        entry = self._databases.awake_databases.entries_by_name.get(name)
         if entry is None or self._placement_mode(entry) is not (
-            PlacementMode.DEDICATED if entry.host else PlacementMode.SHARED
+            PlacementMode.DEDICATED if entry.primary_host else PlacementMode.SHARED
         ):
             return
-        await self._move(name, self._mover.promote_to_dedicated if entry.host else self._mover.demote_to_host)
+        await self._move_database(
+            name,
+            self._database_mover.promote_to_dedicated
+            if entry.primary_host
+            else self._database_mover.demote_to_host,
+        )
         self._databases_to_check[name] = (
             None  # the move may have failed, or the placement may have changed again
         )
 
-    async def _promote_busiest(self) -> None:
-        awake = self._databases.awake
-        for name, rate in self._busy.candidates(boottime()):
-            entry = self._databases.active(name)
-            if entry is None or not entry.host or not self._may_move(entry):
+    async def _promote_busiest_to_dedicated(self) -> None:
+        awake = self._databases.awake_databases
+        for name, rate in self._busy_databases.promotion_candidates(boottime()):
+            entry = self._databases.find_active(name)
+            if entry is None or not entry.primary_host or not self._may_move(entry):
                 continue
-            slots = dedicated_slots(self._config, len(await self._surveyor.serving_nodes(cached=True)))
-            if awake.load("") >= slots:
-                displaced_name = promotion.database_to_demote(await self._measure_dedicated_rates(), rate)
-                is_still_busy = name in dict(self._busy.candidates(boottime()))
+            slots = max_dedicated_databases(
+                self._config, len(await self._node_surveyor.nodes_for_actors(cached=True))
+            )
+            if awake.occupied_slots("") >= slots:
+                displaced_name = promotion.database_to_demote(
+                    await self._measure_dedicated_query_rates(), rate
+                )
+                is_still_busy = name in dict(self._busy_databases.promotion_candidates(boottime()))
                 if not (
                     displaced_name
                     and is_still_busy
-                    and await self._move(displaced_name, self._mover.demote_to_host, for_load=True)
+                    and await self._move_database(
+                        displaced_name, self._database_mover.demote_to_host, for_load=True
+                    )
                 ):
                     return
-            if awake.load("") < slots:
-                await self._move(name, self._mover.promote_to_dedicated, for_load=True)
+            if awake.occupied_slots("") < slots:
+                await self._move_database(name, self._database_mover.promote_to_dedicated, for_load=True)
             return
 
-    async def _move(
+    async def _move_database(
         self, name: str, move: Callable[[str], Awaitable[bool]], *, for_load: bool = False
     ) -> bool:
-        entry = self._databases.active(name)
+        entry = self._databases.find_active(name)
         if for_load and (entry is None or not self._may_move(entry)):
             return False
         with contextlib.suppress(Error):
             if await move(name):
-                self._no_move_until[name] = boottime() + promotion.MINIMUM_STAY_SECONDS
+                self._cooldown_end_by_database[name] = boottime() + promotion.MIN_SECONDS_BETWEEN_MOVES
                 return True
-        self._retry_at[name] = boottime() + _RETRY_SECONDS
+        self._move_retry_at_by_database[name] = boottime() + _MOVE_RETRY_SECONDS
         return False
 
     def _placement_mode(self, entry: DatabaseEntry) -> PlacementMode:
         return effective_placement_mode(entry.placement, self._config)
 
     def _may_move(self, entry: DatabaseEntry) -> bool:
-        is_cooling_down = entry.name in self._no_move_until or entry.name in self._retry_at
+        is_cooling_down = (
+            entry.name in self._cooldown_end_by_database or entry.name in self._move_retry_at_by_database
+        )
         return self._placement_mode(entry) is PlacementMode.AUTO and not is_cooling_down
 
-    async def _measure_dedicated_rates(self) -> dict[str, float]:
+    async def _measure_dedicated_query_rates(self) -> dict[str, float]:
         """Measure the queries per second of the dedicated databases that may be demoted."""
-        awake = self._databases.awake
-        entries = [awake.by_name[name] for name in awake.dedicated if self._may_move(awake.by_name[name])]
+        awake = self._databases.awake_databases
+        entries = [
+            awake.entries_by_name[name]
+            for name in awake.dedicated_names
+            if self._may_move(awake.entries_by_name[name])
+        ]
         if not entries:
             return {}
         began, before = boottime(), await self._fetch_query_counts(entries)
         await asyncio.sleep(_LOAD_SAMPLE_SECONDS)
         after, seconds = await self._fetch_query_counts(entries), boottime() - began
         return {
-            entry.name: max(abs(after.get(one, 0) - before.get(one, 0)) for one in entry.copies) / seconds
+            entry.name: max(
+                abs(after.get(one, 0) - before.get(one, 0)) for one in entry.hosts_of_expected_actors
+            )
+            / seconds
             for entry in entries
             if all(entry.route.primary.actor in counts for counts in (before, after))
         }
 
     async def _fetch_query_counts(self, entries: list[DatabaseEntry]) -> dict[str, int]:
         counts: dict[str, int] = {}
-        slots = asyncio.Semaphore(_MAX_CONCURRENT_SAMPLES)
+        slots = asyncio.Semaphore(_MAX_CONCURRENT_LOAD_SAMPLES)
 
         async def sample(actor: str) -> None:
             async with slots:
                 with contextlib.suppress(Error):
-                    status = await self._cluster.actor(
-                        Service, actor, seconds=limits.LIVENESS_CHECK_SECONDS
+                    status = await self._cluster.actor_proxy(
+                        ActorService, actor, seconds=limits.LIVENESS_CHECK_SECONDS
                     ).status()
                     counts[actor] = status.work.queries
 
-        await asyncio.gather(*(sample(actor) for entry in entries for actor in entry.copies))
+        await asyncio.gather(
+            *(sample(actor) for entry in entries for actor in entry.hosts_of_expected_actors)
+        )
         return counts

@@ -12,23 +12,23 @@ from raylite.actors.host.host import Host
 from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
-from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.registry.placement.versions import MessageVersions
+from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.errors import Error
-from raylite.policies.hosting import Assignments, GuestConfig, HostReport
+from raylite.policies.hosting import GuestConfig, HostAssignments, HostReport
 from raylite.policies.placement.hosts import HostLoad
 from raylite.policies.quorum import majority
 from raylite.policies.restarts import RestartCause
 
-REPORT_SECONDS: Final = 1.0
+REPORT_POLL_SECONDS: Final = 1.0
 """Duration of one long poll for a host's report."""
-_PROBE_SECONDS: Final = 0.25
+_HOST_PROBE_INTERVAL_SECONDS: Final = 0.25
 """Interval between polls of a host whose report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
 _REPORT_OVERDUE_SECONDS: Final = 1.0
 """Time by which a host's report may be late before the host gets no new guests."""
@@ -37,35 +37,35 @@ _HOST_SILENT_SECONDS: Final = 3.0
 
 Polls add load, so they then slow to one a second.
 """
-_ASSIGN_WAIT_SECONDS: Final = 1.0
+_ASSIGNMENT_WAIT_SECONDS: Final = 1.0
 """Time to wait for a host to start or stop its guests as assigned. A slower host applies the change later."""
-_CUT_OFF_SECONDS: Final = 5.0
+_PARTITIONED_HOST_GRACE_SECONDS: Final = 5.0
 """Time for which a host may fail to reach a quorum of followers before it is moved to another node.
 
 Only followers that the registry can reach count.
 """
-_RELOCATION_INTERVAL_SECONDS: Final = 30.0
+_MIN_HOST_RELOCATION_INTERVAL_SECONDS: Final = 30.0
 """Minimum time between two moves of a host that cannot reach its followers, because the next node may be no better."""
 
 
 @dataclass(frozen=True, slots=True)
-class HostContext:
+class HostSupervisorDependencies:
     """The dependencies and callbacks that all `HostSupervisor` objects share.
 
     Attributes:
-        on_report: Called with each report of a host.
+        on_host_report: Called with each report of a host.
         unclosable_guests: Returns the guests of a host that cannot be closed for now.
         on_capacity_change: Called when a host may have gained a free slot.
     """
 
     cluster: Cluster
-    databases: Databases
-    versions: MessageVersions
-    surveyor: NodeSurveyor
-    followers: FollowerClient
-    detector: FailureDetector
+    databases: DatabaseEntryStore
+    message_versions: MessageVersionCounter
+    node_surveyor: NodeSurveyor
+    follower_client: FollowerClient
+    failure_detector: FailureDetector
     spawn: SpawnTask
-    on_report: Callable[[HostSupervisor, HostReport], None]
+    on_host_report: Callable[[HostSupervisor, HostReport], None]
     unclosable_guests: Callable[[str], tuple[str, ...]]
     on_capacity_change: Callable[[], None]
 
@@ -76,159 +76,174 @@ class HostSupervisor:
     Attributes:
         node: The node on which the host runs or should start, or "".
         capacity: The capacity in the host's last report, or 0.
-        busy: The busiest guests in the host's last report, with their queries per second.
+        busiest_actor_query_rates: The busiest guests in the host's last report, with their queries per second.
         has_stuck_guest: Whether the host's process is about to be replaced, because a guest cannot be stopped.
-        is_adopted: Whether the host has applied a complete list of assignments from this registry.
+        has_received_full_assignments: Whether the host has applied a complete list of assignments from this registry.
     """
 
-    def __init__(self, name: str, node: str, context: HostContext) -> None:
-        self.name, self.region, self.node, self._context = name, name.split(":")[1], node, context
-        self.capacity, self.has_stuck_guest, self.is_adopted = 0, False, False
-        self.busy: tuple[tuple[str, float], ...] = ()
-        self._cluster, self._awake_databases = context.cluster, context.databases.awake
-        self._is_responding = self._is_synced = False
-        self._sync_request_id = 0
-        self._sync_needed = asyncio.Event()
-        self._cut_off_at: float | None = None
-        self._relocate_after = 0.0
-        self._replace_lock = asyncio.Lock()
+    def __init__(self, name: str, node: str, context: HostSupervisorDependencies) -> None:
+        self.name, self.region, self.node, self._dependencies = name, name.split(":")[1], node, context
+        self.capacity, self.has_stuck_guest, self.has_received_full_assignments = 0, False, False
+        self.busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
+        self._cluster, self._awake_databases = context.cluster, context.databases.awake_databases
+        self._is_responding = self._are_assignments_synced = False
+        self._assignment_sync_request_id = 0
+        self._assignment_sync_needed = asyncio.Event()
+        self._partitioned_since: float | None = None
+        self._next_relocation_allowed_at = 0.0
+        self._host_replacement_lock = asyncio.Lock()
         self._stop_event = asyncio.Event()
         context.spawn(self._run())
 
     @property
     def is_draining(self) -> bool:
         """Whether the host runs on a draining node."""
-        return self.node in self._context.surveyor.draining
+        return self.node in self._dependencies.node_surveyor.draining_node_ids
 
     @property
-    def is_retiring(self) -> bool:
+    def is_about_to_stop(self) -> bool:
         """Whether the host's process is about to end, and takes no new guests."""
         return self.has_stuck_guest or self.is_draining
 
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            tasks = group.create_task(self._supervise()), group.create_task(self._run_guest_sync())
+            tasks = group.create_task(self._supervise()), group.create_task(self._run_assignment_sync())
             await self._stop_event.wait()
             for task in tasks:
                 task.cancel()
 
     async def stop(self) -> None:
         """Kill the host and stop supervising it. If that fails, raise an `Error` and keep supervising the host."""
-        async with self._replace_lock:
-            await self._context.databases.catalogue.check_lease()
-            await self._cluster.kill(self.name)
+        async with self._host_replacement_lock:
+            await self._dependencies.databases.catalogue.check_lease()
+            await self._cluster.kill_actor(self.name)
             self._stop_event.set()
 
     @property
     def load(self) -> HostLoad:
         """The host's load for placement decisions. Its capacity is 0 while the host cannot take guests."""
-        is_available = self._is_responding and self._is_synced and not self.is_retiring
+        is_available = self._is_responding and self._are_assignments_synced and not self.is_about_to_stop
         return HostLoad(
-            self.name, self.node, self._awake_databases.load(self.name), self.capacity if is_available else 0
+            self.name,
+            self.node,
+            self._awake_databases.occupied_slots(self.name),
+            self.capacity if is_available else 0,
         )
 
     # Assignments
 
-    async def assign(self, start: tuple[GuestConfig, ...] = (), stop: tuple[str, ...] = ()) -> None:
+    async def send_assignments(self, start: tuple[GuestConfig, ...] = (), stop: tuple[str, ...] = ()) -> None:
         """Tell the host which hosted actors to start and stop. Never raises.
 
         If the request fails, the host is later sent the complete list of its assignments.
         """
-        change, done = Assignments(self._context.versions.next_version(), start, stop), asyncio.Event()
+        change, done = (
+            HostAssignments(self._dependencies.message_versions.next_version(), start, stop),
+            asyncio.Event(),
+        )
 
         async def send() -> None:
             try:
-                await self._cluster.actor(Host, self.name).assign(change)
+                await self._cluster.actor_proxy(Host, self.name).assign(change)
             except Error:
-                self._request_sync()
+                self._request_assignment_sync()
             done.set()
 
-        self._context.spawn(send())
+        self._dependencies.spawn(send())
         try:
-            async with asyncio.timeout(_ASSIGN_WAIT_SECONDS):
+            async with asyncio.timeout(_ASSIGNMENT_WAIT_SECONDS):
                 await done.wait()
         except TimeoutError:
             if stop:  # if the database returned here first, the host would keep the old guest
-                self._request_sync()
+                self._request_assignment_sync()
 
-    def _request_sync(self) -> None:
-        self._is_synced = False
-        self._sync_needed.set()
+    def _request_assignment_sync(self) -> None:
+        self._are_assignments_synced = False
+        self._assignment_sync_needed.set()
 
-    async def _run_guest_sync(self) -> None:
+    async def _run_assignment_sync(self) -> None:
         while True:
-            await self._sync_needed.wait()
-            self._sync_needed.clear()
-            request = self._sync_request_id
+            await self._assignment_sync_needed.wait()
+            self._assignment_sync_needed.clear()
+            request = self._assignment_sync_request_id
             try:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
-                await self._context.databases.catalogue.check_lease()
+                await self._dependencies.databases.catalogue.check_lease()
                 version, guests = (
-                    self._context.versions.next_version(),
+                    self._dependencies.message_versions.next_version(),
                     self._awake_databases.guest_configs(self.name),
                 )
-                host = self._cluster.actor(Host, self.name)
-                await host.assign(Assignments(version, guests, (), True, request))
+                host = self._cluster.actor_proxy(Host, self.name)
+                await host.assign(HostAssignments(version, guests, (), True, request))
             except Error:
-                self._sync_needed.set()
-                await asyncio.sleep(_PROBE_SECONDS)
+                self._assignment_sync_needed.set()
+                await asyncio.sleep(_HOST_PROBE_INTERVAL_SECONDS)
             else:
-                self._is_synced, self.is_adopted = not self._sync_needed.is_set(), True
-                self._context.on_capacity_change()
+                self._are_assignments_synced, self.has_received_full_assignments = (
+                    not self._assignment_sync_needed.is_set(),
+                    True,
+                )
+                self._dependencies.on_capacity_change()
 
     # Supervision
 
-    async def refresh(self) -> None:
+    async def refresh_report(self) -> None:
         """Fetch and handle the host's report now. Never raises."""
         with contextlib.suppress(Error):
-            host = self._cluster.actor(Host, self.name, seconds=limits.LIVENESS_CHECK_SECONDS)
-            self._handle_report(await host.report(0.0, self._context.unclosable_guests(self.name)))
+            host = self._cluster.actor_proxy(Host, self.name, seconds=limits.LIVENESS_CHECK_SECONDS)
+            self._handle_report(await host.report(0.0, self._dependencies.unclosable_guests(self.name)))
 
-    async def locate(self) -> None:
+    async def refresh_host_node(self) -> None:
         """Update `node` from Ray's record of the host. Raises an `Error`."""
-        self.node = (await self._cluster.whereabouts(self.name)).node or self.node
+        self.node = (await self._cluster.actor_process_state(self.name)).node or self.node
 
-    async def replace(self, *, elsewhere: bool = False) -> None:
+    async def replace_host(self, *, elsewhere: bool = False) -> None:
         """Kill the host's process and start another. On the same node, guests keep their files. Raises an `Error`."""
-        async with self._replace_lock:
-            await self._context.databases.catalogue.check_lease()  # it may be the registry that is cut off
+        async with self._host_replacement_lock:
+            await (
+                self._dependencies.databases.catalogue.check_lease()
+            )  # it may be the registry that is cut off
             self._is_responding = False
-            await self._cluster.kill(self.name)
+            await self._cluster.kill_actor(self.name)
             node, avoid = ("", self.node) if elsewhere else (self.node, "")
             await self._cluster.start_host(self.name, self.region, node, avoid, strictly=elsewhere)
 
     async def _replace_after_failure(self, cause: RestartCause) -> None:
-        await self.replace(elsewhere=cause is RestartCause.NODE_LOST)
-        restarts.report(self.name, cause)
-        self._context.detector.record_replacement(self.name)
+        await self.replace_host(elsewhere=cause is RestartCause.NODE_LOST)
+        restarts.report_restart(self.name, cause)
+        self._dependencies.failure_detector.record_replacement(self.name)
 
     async def _supervise(self) -> None:
-        with contextlib.suppress(Error):  # `_next_report` tries again
+        with contextlib.suppress(Error):  # `_wait_for_next_report` tries again
             await self._cluster.start_host(self.name, self.region, self.node)
-        self._request_sync()  # an earlier registry may have left changes unsent
+        self._request_assignment_sync()  # an earlier registry may have left changes unsent
         while True:
-            report = await self._next_report()
+            report = await self._wait_for_next_report()
             is_back = not self._is_responding
             self._handle_report(report)
             with contextlib.suppress(Error):
-                if is_back or report.sync_request:
-                    await self.locate()
-                await self._check_followers(report)
+                if is_back or report.full_list_request_id:
+                    await self.refresh_host_node()
+                await self._relocate_if_partitioned(report)
 
     def _handle_report(self, report: HostReport) -> None:
-        self.capacity, self.busy, self._is_responding = report.capacity, report.busy, True
-        if report.sync_request:
-            self._sync_request_id = report.sync_request
-            self._sync_needed.set()
-        self._context.on_report(self, report)
-        self._context.on_capacity_change()
+        self.capacity, self.busiest_actor_query_rates, self._is_responding = (
+            report.capacity,
+            report.busy_actors,
+            True,
+        )
+        if report.full_list_request_id:
+            self._assignment_sync_request_id = report.full_list_request_id
+            self._assignment_sync_needed.set()
+        self._dependencies.on_host_report(self, report)
+        self._dependencies.on_capacity_change()
 
-    async def _next_report(self) -> HostReport:
+    async def _wait_for_next_report(self) -> HostReport:
         """Poll the host until it returns a report. Replace the host meanwhile if it has failed."""
         arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
         polling = asyncio.create_task(self._poll_for_report(arrived))
         try:
-            await asyncio.wait([arrived], timeout=REPORT_SECONDS + _REPORT_OVERDUE_SECONDS)
+            await asyncio.wait([arrived], timeout=REPORT_POLL_SECONDS + _REPORT_OVERDUE_SECONDS)
             while not arrived.done():
                 self._is_responding = False
                 await asyncio.wait([arrived], timeout=_HOST_SILENT_SECONDS)
@@ -241,47 +256,58 @@ class HostSupervisor:
     async def _poll_for_report(self, arrived: asyncio.Future[HostReport]) -> None:
         async def ask(seconds: float) -> None:
             with contextlib.suppress(Error):
-                host = self._cluster.actor(Host, self.name, seconds=limits.START_SECONDS)
-                report = await host.report(seconds, self._context.unclosable_guests(self.name))
+                host = self._cluster.actor_proxy(Host, self.name, seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
+                report = await host.report(seconds, self._dependencies.unclosable_guests(self.name))
                 if not arrived.done():
                     arrived.set_result(report)
 
-        seconds = REPORT_SECONDS if self._is_responding else 0.0
+        seconds = REPORT_POLL_SECONDS if self._is_responding else 0.0
         eager_until = boottime() + seconds + _REPORT_OVERDUE_SECONDS + _HOST_SILENT_SECONDS
         while True:
-            self._context.spawn(ask(seconds))
-            await asyncio.sleep(seconds + _PROBE_SECONDS if boottime() < eager_until else REPORT_SECONDS)
+            self._dependencies.spawn(ask(seconds))
+            await asyncio.sleep(
+                seconds + _HOST_PROBE_INTERVAL_SECONDS if boottime() < eager_until else REPORT_POLL_SECONDS
+            )
             seconds = 0.0
 
     async def _replace_if_failed(self, arrived: asyncio.Future[HostReport]) -> None:
-        failure = await self._context.detector.watch(self.name, lambda: asyncio.shield(arrived))
+        failure = await self._dependencies.failure_detector.watch_actor(
+            self.name, lambda: asyncio.shield(arrived)
+        )
         if failure is None:
             return
-        self.node = failure.process.node or self.node
+        self.node = failure.process_state.node or self.node
         if failure.cause is RestartCause.CRASH:  # no actor has the name
-            async with self._replace_lock:
+            async with self._host_replacement_lock:
                 await self._cluster.start_host(self.name, self.region, self.node)
         else:
             log.write_event(log.Event("state", f"replacing {self.name}, which does not respond"))
             await self._replace_after_failure(failure.cause)
 
-    async def _check_followers(self, report: HostReport) -> None:
+    async def _relocate_if_partitioned(self, report: HostReport) -> None:
         """Move the host to another node if it cannot reach followers that the registry can."""
         quorum, now = majority(limits.FOLLOWERS), boottime()
-        if len(report.silent_followers) < quorum or now < self._relocate_after:
-            self._cut_off_at = None
+        if len(report.unresponsive_followers) < quorum or now < self._next_relocation_allowed_at:
+            self._partitioned_since = None
             return
-        has_other_node = len(await self._context.surveyor.serving_nodes(cached=True)) > 1
+        has_other_node = len(await self._dependencies.node_surveyor.nodes_for_actors(cached=True)) > 1
         if (
             not has_other_node
-            or len(await self._context.followers.responding(report.silent_followers)) < quorum
+            or len(
+                await self._dependencies.follower_client.find_responsive_followers(
+                    report.unresponsive_followers
+                )
+            )
+            < quorum
         ):
-            self._cut_off_at = None
-        elif self._cut_off_at is None:
-            self._cut_off_at = now
-        elif now - self._cut_off_at >= _CUT_OFF_SECONDS:
-            self._relocate_after = now + _RELOCATION_INTERVAL_SECONDS * self._context.detector.backoff_factor(
-                self.name
+            self._partitioned_since = None
+        elif self._partitioned_since is None:
+            self._partitioned_since = now
+        elif now - self._partitioned_since >= _PARTITIONED_HOST_GRACE_SECONDS:
+            self._next_relocation_allowed_at = (
+                now
+                + _MIN_HOST_RELOCATION_INTERVAL_SECONDS
+                * self._dependencies.failure_detector.backoff_factor(self.name)
             )
             log.write_event(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
             await self._replace_after_failure(RestartCause.NODE_LOST)

@@ -10,11 +10,11 @@ from typing import Final
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
-from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.registry.placement.host_supervisor import HostContext, HostSupervisor
-from raylite.actors.registry.placement.versions import MessageVersions
+from raylite.actors.registry.placement.host_supervisor import HostSupervisor, HostSupervisorDependencies
+from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
@@ -25,27 +25,30 @@ from raylite.policies.placement.hosts import (
     HostLoad,
     choose_host,
     choose_host_for_wake,
-    needs_host,
-    node_for_host,
+    choose_node_for_host,
+    needs_another_host,
 )
-from raylite.policies.system import Node, Settings, database_of, primary_name
+from raylite.policies.system import Node, Settings, database_of_actor, primary_name
 
-_SLOT_WAIT_SECONDS: Final = 3.0
+_FREE_SLOT_WAIT_SECONDS: Final = 3.0
 """Time that a primary or replica waits for a slot while all hosts are full."""
 _EVICTION_POLL_SECONDS: Final = 0.1
 """Interval at which full hosts are asked for idle guests to evict, while a primary or replica waits for a slot."""
-_MAX_REMEMBERED_GUESTS: Final = 65_536
+_LAST_NODE_CACHE_SIZE: Final = 65_536
 """Number of closed hosted actors whose last node is remembered. Others may have to restore from cold storage."""
 
 
 class HostPool:
-    """Starts and supervises all hosts, and reserves slots in them. `HostContext` describes the callbacks."""
+    """Starts and supervises all hosts, and reserves slots in them.
+
+    `HostSupervisorDependencies` describes the callbacks.
+    """
 
     def __init__(
         self,
         cluster: Cluster,
-        databases: Databases,
-        versions: MessageVersions,
+        databases: DatabaseEntryStore,
+        versions: MessageVersionCounter,
         surveyor: NodeSurveyor,
         followers: FollowerClient,
         detector: FailureDetector,
@@ -54,7 +57,7 @@ class HostPool:
         on_report: Callable[[HostSupervisor, HostReport], None],
         unclosable_guests: Callable[[str], tuple[str, ...]],
     ) -> None:
-        self._context = HostContext(
+        self._supervisor_dependencies = HostSupervisorDependencies(
             cluster,
             databases,
             versions,
@@ -64,13 +67,13 @@ class HostPool:
             spawn,
             on_report,
             unclosable_guests,
-            self.notify_waiters,
+            self.notify_slot_waiters,
         )
-        self._awake_databases, self._settings = databases.awake, settings
+        self._awake_databases, self._settings = databases.awake_databases, settings
         self._supervisors: dict[str, HostSupervisor] = {}
-        self._changed = asyncio.Event()
-        self._refreshed_at: dict[str, float] = {}
-        self._last_node_by_guest: SqlCache[str] = SqlCache(_MAX_REMEMBERED_GUESTS)
+        self._capacity_changed_event = asyncio.Event()
+        self._report_refreshed_at_by_host: dict[str, float] = {}
+        self._last_node_by_guest: SqlCache[str] = SqlCache(_LAST_NODE_CACHE_SIZE)
 
     @property
     def names(self) -> list[str]:
@@ -79,30 +82,32 @@ class HostPool:
 
     def __getitem__(self, name: str) -> HostSupervisor:
         if name not in self._supervisors:
-            self._supervisors[name] = HostSupervisor(name, "", self._context)
+            self._supervisors[name] = HostSupervisor(name, "", self._supervisor_dependencies)
         return self._supervisors[name]
 
     async def adopt_existing_hosts(self) -> None:
         """Supervise the hosts that run, and those that have guests in the catalogue."""
-        for name in sorted({*await self._context.cluster.hosts(), *self._awake_databases.hosts}):
+        for name in sorted(
+            {*await self._supervisor_dependencies.cluster.host_names(), *self._awake_databases.occupied_hosts}
+        ):
             _ = self[name]
 
     async def remove(self, name: str) -> None:
         """Stop a host that has no guests, without a successor. Raises an `Error`."""
-        if guests := self._awake_databases.load(name):
+        if guests := self._awake_databases.occupied_slots(name):
             raise Unreachable(name, f"the host still has {guests:,} guests")
         await self[name].stop()
         del self._supervisors[name]
 
-    def notify_waiters(self) -> None:
+    def notify_slot_waiters(self) -> None:
         """Wake the tasks that wait for a free slot in a host."""
-        self._changed.set()
-        self._changed = asyncio.Event()
+        self._capacity_changed_event.set()
+        self._capacity_changed_event = asyncio.Event()
 
     def on_guest_closed(self, actor: str, host: str) -> None:
         """Note that a guest has left a host, whose node keeps the guest's files."""
         self._last_node_by_guest.put(actor, self[host].node)
-        self.notify_waiters()
+        self.notify_slot_waiters()
 
     @contextlib.asynccontextmanager
     async def reserve_slot(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
@@ -115,10 +120,12 @@ class HostPool:
             Unreachable: No host of the region responds.
         """
         in_region = await self._nodes_in_region(region)
-        is_primary, began = actor == primary_name(database_of(actor)), boottime()
+        is_primary, began = actor == primary_name(database_of_actor(actor)), boottime()
         while True:
             loads = self._host_loads(region)
-            if needs_host([one for one in loads if not self[one.name].is_retiring], for_primary=is_primary):
+            if needs_another_host(
+                [one for one in loads if not self[one.name].is_about_to_stop], for_primary=is_primary
+            ):
                 self._start_host(region, in_region)
             last_node = self._last_node_by_guest.get(actor, "")
             if host := choose_host(loads, node) if node else choose_host_for_wake(loads, last_node):
@@ -130,43 +137,53 @@ class HostPool:
     async def has_alternative_host(self, host: HostSupervisor) -> bool:
         """Return whether another host of the region has a free slot, or can start."""
         nodes, loads = await self._nodes_in_region(host.region), self._host_loads(host.region)
-        can_start = self._node_for_host(host.region, nodes) is not None
+        can_start = self._choose_node_for_new_host(host.region, nodes) is not None
         return can_start or any(one.name != host.name and one.guests < (one.capacity or 1) for one in loads)
 
     async def _nodes_in_region(self, region: str) -> list[Node]:
-        nodes = () if self._settings.virtual else await self._context.surveyor.serving_nodes(cached=True)
+        nodes = (
+            ()
+            if self._settings.virtual
+            else await self._supervisor_dependencies.node_surveyor.nodes_for_actors(cached=True)
+        )
         return [one for one in nodes if one.region == region]
 
-    def _node_for_host(self, region: str, nodes: list[Node]) -> str | None:
+    def _choose_node_for_new_host(self, region: str, nodes: list[Node]) -> str | None:
         ids, head = [one.id for one in nodes], next((one.id for one in nodes if one.head), "")
         staying = [one for one in self._host_loads(region) if not self[one.name].is_draining]
-        return node_for_host(staying, ids, self._settings.config.hosts_per_node, head)
+        return choose_node_for_host(staying, ids, self._settings.config.hosts_per_node, head)
 
     def _host_loads(self, region: str) -> list[HostLoad]:
         return [one.load for one in self._supervisors.values() if one.region == region]
 
     def _start_host(self, region: str, nodes: list[Node]) -> None:
-        node = self._node_for_host(region, nodes)
+        node = self._choose_node_for_new_host(region, nodes)
         if node is not None:
             name = next(
                 name for number in count() if (name := host_name(region, number)) not in self._supervisors
             )
-            self._supervisors[name] = HostSupervisor(name, node, self._context)
+            self._supervisors[name] = HostSupervisor(name, node, self._supervisor_dependencies)
 
     async def _wait_for_slot(self, actor: str, region: str, waited_seconds: float) -> None:
-        loads, changed = self._host_loads(region), self._changed
-        if all(one.capacity for one in loads) and waited_seconds >= _SLOT_WAIT_SECONDS:
+        loads, changed = self._host_loads(region), self._capacity_changed_event
+        if all(one.capacity for one in loads) and waited_seconds >= _FREE_SLOT_WAIT_SECONDS:
             raise Overloaded(
                 f"The hosts of region {region!r} are full, and none of their databases is idle.",
                 sum(one.guests for one in loads),
                 "Try again later, add a node, or raise host_capacity, hosts_per_node or the limit on open files.",
             )
-        if waited_seconds >= limits.START_SECONDS:
+        if waited_seconds >= limits.ACTOR_START_TIMEOUT_SECONDS:
             raise Unreachable(actor, f"no host in region {region!r} is ready to run it")
         for one in loads:
-            if one.capacity and boottime() - self._refreshed_at.get(one.name, 0.0) >= _EVICTION_POLL_SECONDS:
-                self._refreshed_at[one.name] = boottime()
-                self._context.spawn(self[one.name].refresh())  # its report starts evictions
+            if (
+                one.capacity
+                and boottime() - self._report_refreshed_at_by_host.get(one.name, 0.0)
+                >= _EVICTION_POLL_SECONDS
+            ):
+                self._report_refreshed_at_by_host[one.name] = boottime()
+                self._supervisor_dependencies.spawn(
+                    self[one.name].refresh_report()
+                )  # its report starts evictions
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVICTION_POLL_SECONDS):
                 await changed.wait()

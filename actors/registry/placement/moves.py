@@ -15,22 +15,22 @@ import msgspec
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
-from raylite.actors.registry.placement.reconciler import Reconciler
-from raylite.actors.service.service import Service
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
+from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
 from raylite.policies.hosting import PlacementMode
-from raylite.policies.system import database_of, primary_name
+from raylite.policies.system import database_of_actor, primary_name
 
-DRAIN_SECONDS: Final = 2.0
+PRIMARY_DRAIN_SECONDS: Final = 2.0
 """Time that a move waits for a primary's queries and transactions. New queries wait meanwhile."""
 _DRAIN_RETRY_SECONDS: Final = 1.0
 """Pause between two attempts to drain a primary. It is longer than a client's longest pause between retries."""
-_EVACUATION_SECONDS: Final = 30.0
+_HOST_EVACUATION_TIMEOUT_SECONDS: Final = 30.0
 """Time allowed for moving hosted actors out of a host that is being replaced. Those left restart with the host."""
 _MAX_CONCURRENT_EVACUATIONS: Final = 16
 
@@ -39,26 +39,32 @@ class DatabaseMover:
     """Moves a database's actors between processes. If a method raises an `Error`, the reconciler cleans up."""
 
     def __init__(
-        self, databases: Databases, reconciler: Reconciler, hosts: HostPool, cluster: Cluster
+        self,
+        databases: DatabaseEntryStore,
+        reconciler: DatabaseActorReconciler,
+        hosts: HostPool,
+        cluster: Cluster,
     ) -> None:
         self._databases, self._reconciler, self._hosts, self._cluster = databases, reconciler, hosts, cluster
 
     async def promote_to_dedicated(self, name: str) -> bool:
         """Move a hosted database to dedicated actors. Return False if it is not hosted or cannot be drained."""
         actor = primary_name(name)
-        async with self._databases.locked(name):
-            entry = self._databases.active(name)
-            if entry is None or not entry.host or self._hosts[entry.host].is_draining:
+        async with self._databases.lock_name(name):
+            entry = self._databases.find_active(name)
+            if entry is None or not entry.primary_host or self._hosts[entry.primary_host].is_draining:
                 return False
             try:
                 await self._reconciler.reconcile(name, replicas=False)  # an earlier standby must be gone
-                with self._databases.awake.reserve_slot(actor, ""):
-                    await self._reconciler.start_standby(entry, self._hosts[entry.host].node)
-                    await self._cluster.actor(Primary, actor, seconds=limits.START_SECONDS).status()
-                    if is_drained := await self._drain(entry):
-                        await self._databases.commit(entry.with_hosts({}))
+                with self._databases.awake_databases.reserve_slot(actor, ""):
+                    await self._reconciler.start_standby_primary(entry, self._hosts[entry.primary_host].node)
+                    await self._cluster.actor_proxy(
+                        Primary, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
+                    ).status()
+                    if is_drained := await self._drain_primary(entry):
+                        await self._databases.commit_entry(entry.with_hosts({}))
             except BaseException:
-                self._reconciler.schedule(name)
+                self._reconciler.schedule_reconcile(name)
                 raise
             await self._reconciler.reconcile(name)
             return is_drained
@@ -66,24 +72,24 @@ class DatabaseMover:
     async def demote_to_host(self, name: str) -> bool:
         """Move a dedicated database to a host. Return False if it is not dedicated or cannot be drained."""
         actor = primary_name(name)
-        async with self._databases.locked(name):
-            entry = self._databases.active(name)
-            if entry is None or entry.host:
+        async with self._databases.lock_name(name):
+            entry = self._databases.find_active(name)
+            if entry is None or entry.primary_host:
                 return False
-            node = (await self._cluster.whereabouts(actor)).node
+            node = (await self._cluster.actor_process_state(actor)).node
             async with self._hosts.reserve_slot(actor, entry.region, node) as host:
-                if not await self._drain(entry):
+                if not await self._drain_primary(entry):
                     return False
-                await self._databases.commit(entry.with_hosts({actor: host}))
+                await self._databases.commit_entry(entry.with_hosts({actor: host}))
             await self._reconciler.reconcile(name)
             return True
 
-    async def retire_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
+    async def evacuate_and_replace_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
         """Replace a host that cannot stop the hosted actors named in `stuck`.
 
         First give the databases of those actors dedicated processes, and move the other actors to other hosts.
         """
-        for name in dict.fromkeys(map(database_of, stuck)):
+        for name in dict.fromkeys(map(database_of_actor, stuck)):
             with contextlib.suppress(DatabaseNotFound):
                 await self._pin_to_dedicated(name, stuck)
         slots = asyncio.Semaphore(_MAX_CONCURRENT_EVACUATIONS)
@@ -94,42 +100,44 @@ class DatabaseMover:
                     await self.evacuate_guest(actor, host, host.node)
 
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_EVACUATION_SECONDS):
+            async with asyncio.timeout(_HOST_EVACUATION_TIMEOUT_SECONDS):
                 if await self._hosts.has_alternative_host(host):
-                    await asyncio.gather(*map(evacuate, self._databases.awake.guests(host.name)))
-        await host.replace()
+                    await asyncio.gather(*map(evacuate, self._databases.awake_databases.guests(host.name)))
+        await host.replace_host()
 
     async def _pin_to_dedicated(self, name: str, stuck: tuple[str, ...]) -> None:
-        async with self._databases.locked(name):
+        async with self._databases.lock_name(name):
             entry = await self._databases.get(name)
-            if entry.host and primary_name(name) not in stuck:
+            if entry.primary_host and primary_name(name) not in stuck:
                 with contextlib.suppress(Error):
-                    await self._drain_within(entry, 0.0)
+                    await self._drain_primary_with_retries(entry, 0.0)
             pinned = msgspec.structs.replace(entry, placement=PlacementMode.DEDICATED.value)
-            await self._databases.commit(pinned.with_hosts({}))
+            await self._databases.commit_entry(pinned.with_hosts({}))
             with contextlib.suppress(Error):  # it goes on in the background
                 await self._reconciler.reconcile(name)
 
-    async def relocate_dedicated(self, actor: str, source: str, node: str = "") -> None:
+    async def relocate_dedicated_actor(self, actor: str, source: str, node: str = "") -> None:
         """Move a dedicated actor off the node `source`, and wait until it is up. A primary prefers `node`."""
-        name = database_of(actor)
-        async with self._databases.locked(name):
-            entry = self._databases.active(name)
-            if entry is None or entry.copies.get(actor) != "":  # the actor should not run at all
-                self._reconciler.mark_possibly_running(name, (actor,))
+        name = database_of_actor(actor)
+        async with self._databases.lock_name(name):
+            entry = self._databases.find_active(name)
+            if (
+                entry is None or entry.hosts_of_expected_actors.get(actor) != ""
+            ):  # the actor should not run at all
+                self._reconciler.mark_actors_possibly_running(name, (actor,))
                 await self._reconciler.reconcile(name)
                 return
-            if (await self._cluster.whereabouts(actor)).node != source:
+            if (await self._cluster.actor_process_state(actor)).node != source:
                 return
             if actor == primary_name(name):
-                await self._drain_within(entry, limits.DRAIN_TRANSACTION_SECONDS)
-            await self._reconciler.relocate(entry, actor, source, node)
-        await self._cluster.actor(Service, actor, seconds=limits.START_SECONDS).up()
+                await self._drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
+            await self._reconciler.relocate_dedicated_actor(entry, actor, source, node)
+        await self._cluster.actor_proxy(ActorService, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS).up()
 
     async def choose_target_node(self, actor: str, source: HostSupervisor) -> str:
         """Return the node of a host with a free slot for an actor that leaves `source`. Start a host if necessary."""
         async with (
-            self._databases.locked(database_of(actor)),
+            self._databases.lock_name(database_of_actor(actor)),
             self._hosts.reserve_slot(actor, source.region) as host,
         ):
             return self._hosts[host].node
@@ -138,18 +146,18 @@ class DatabaseMover:
         self, actor: str, source: HostSupervisor, node: str, seconds: float = 0.0
     ) -> None:
         """Move a primary or replica out of a retiring host, preferably to `node`. A primary has `seconds` to drain."""
-        name = database_of(actor)
-        async with self._databases.locked(name):
-            entry = self._databases.active(name)
-            if entry is None or entry.hosts.get(actor) != source.name:
+        name = database_of_actor(actor)
+        async with self._databases.lock_name(name):
+            entry = self._databases.find_active(name)
+            if entry is None or entry.hosts_by_actor.get(actor) != source.name:
                 return
             async with self._hosts.reserve_slot(actor, source.region, node) as host:
                 if actor == primary_name(name):
-                    await self._drain_within(entry, seconds)
-                await self._databases.commit(entry.with_hosts(entry.hosts | {actor: host}))
+                    await self._drain_primary_with_retries(entry, seconds)
+                await self._databases.commit_entry(entry.with_hosts(entry.hosts_by_actor | {actor: host}))
             await self._reconciler.reconcile(name)
 
-    async def _drain_within(self, entry: DatabaseEntry, seconds: float) -> None:
+    async def _drain_primary_with_retries(self, entry: DatabaseEntry, seconds: float) -> None:
         """Try for about `seconds`, and at least once, to drain a primary that must move in any case.
 
         Between two attempts the primary serves the queries that it has turned away. The last attempt gives up the open
@@ -160,9 +168,9 @@ class DatabaseMover:
         """
         until, is_drained = boottime() + seconds, True
         with contextlib.suppress(Error):
-            while not await self._drain(entry):
+            while not await self._drain_primary(entry):
                 if boottime() >= until:
-                    is_drained = await self._drain(entry, force=True)
+                    is_drained = await self._drain_primary(entry, force=True)
                     break
                 await asyncio.sleep(_DRAIN_RETRY_SECONDS)
         if not is_drained:
@@ -170,7 +178,9 @@ class DatabaseMover:
                 primary_name(entry.name), "the move waits for a running script, import or restore"
             )
 
-    async def _drain(self, entry: DatabaseEntry, *, force: bool = False) -> bool:
-        seconds = DRAIN_SECONDS + limits.LIVENESS_CHECK_SECONDS
-        primary = self._cluster.actor(Primary, primary_name(entry.name), host=entry.host, seconds=seconds)
-        return await primary.drain(DRAIN_SECONDS, force)
+    async def _drain_primary(self, entry: DatabaseEntry, *, force: bool = False) -> bool:
+        seconds = PRIMARY_DRAIN_SECONDS + limits.LIVENESS_CHECK_SECONDS
+        primary = self._cluster.actor_proxy(
+            Primary, primary_name(entry.name), host=entry.primary_host, seconds=seconds
+        )
+        return await primary.drain(PRIMARY_DRAIN_SECONDS, force)

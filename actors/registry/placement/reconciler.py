@@ -14,13 +14,13 @@ from raylite.actors.platform import machine
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.awake import guest_config, primary_config, region_of_replica
-from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
-from raylite.actors.registry.placement.start_queue import STARTS_PER_NODE, StartQueue
+from raylite.actors.registry.placement.start_queue import CONCURRENT_STARTS_PER_NODE, ActorStartQueue
 from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -30,10 +30,10 @@ from raylite.policies.errors import Error
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.placement import hosts as host_placement
 from raylite.policies.placement.hosts import effective_placement_mode
-from raylite.policies.placement.replication import Replication, ReplicationMode
-from raylite.policies.system import database_of, primary_name, replica_name
+from raylite.policies.placement.replication import ReplicationMode, ReplicationSetting
+from raylite.policies.system import database_of_actor, primary_name, replica_name
 
-_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.PERIODIC_CHECK_SECONDS)
+_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
 _MAX_LISTED_PROBLEMS: Final = 10
 
 
@@ -47,7 +47,7 @@ class ActorInstance:
     is_started: bool = False
 
 
-class Reconciler:
+class DatabaseActorReconciler:
     """Starts and stops primaries and replicas, dedicated or hosted, until they match the catalogue.
 
     Invariant: every primary or replica that may be running has an `ActorInstance`, unless its host is about to receive
@@ -56,7 +56,7 @@ class Reconciler:
 
     def __init__(
         self,
-        databases: Databases,
+        databases: DatabaseEntryStore,
         cluster: Cluster,
         hosts: HostPool,
         surveyor: NodeSurveyor,
@@ -68,17 +68,21 @@ class Reconciler:
     ) -> None:
         self._databases, self._awake_databases, self._cluster, self._hosts = (
             databases,
-            databases.awake,
+            databases.awake_databases,
             cluster,
             hosts,
         )
-        self._surveyor, self._bootstrapper, self._rebuilding = surveyor, bootstrapper, rebuilding
+        self._node_surveyor, self._log_bootstrapper, self._database_rebuilder = (
+            surveyor,
+            bootstrapper,
+            rebuilding,
+        )
         self._route_publisher, self._config, self._spawn = route_publisher, config, spawn
-        self._instances: dict[str, list[ActorInstance]] = {}
-        self._needs_another_pass: dict[str, bool] = {}
+        self._actor_instances_by_database: dict[str, list[ActorInstance]] = {}
+        self._needs_reconcile_by_database: dict[str, bool] = {}
         self._failure_by_database: dict[str, str] = {}
-        self._reconcile_slots = asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS)
-        self._start_queue = StartQueue(cluster, self.schedule, spawn)
+        self._reconcile_semaphore = asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS)
+        self._start_queue = ActorStartQueue(cluster, self.schedule_reconcile, spawn)
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -94,133 +98,145 @@ class Reconciler:
 
     async def adopt_running_actors(self) -> None:
         """Record and reconcile the actors left by an earlier registry, which may have died at any step."""
-        running = dict.fromkeys(await self._cluster.copies())
+        running = dict.fromkeys(await self._cluster.dedicated_actor_names())
         await self._hosts.adopt_existing_hosts()  # each host gets a complete list
-        for name, entry in self._awake_databases.by_name.items():
-            self._instances[name] = [
+        for name, entry in self._awake_databases.entries_by_name.items():
+            self._actor_instances_by_database[name] = [
                 ActorInstance(actor, host, entry.database_id, bool(host) or actor in running)
-                for actor, host in entry.copies.items()
+                for actor, host in entry.hosts_of_expected_actors.items()
             ]
-            if not entry.host or _unstarted_static_regions(entry):
-                self.schedule(name)
+            if not entry.primary_host or _regions_missing_static_replica(entry):
+                self.schedule_reconcile(name)
         for actor in running:
-            self.mark_possibly_running(database_of(actor), (actor,))
-            self.schedule(database_of(actor))
+            self.mark_actors_possibly_running(database_of_actor(actor), (actor,))
+            self.schedule_reconcile(database_of_actor(actor))
 
     def primary_instance(self, name: str) -> ActorInstance | None:
         """Return the `ActorInstance` of a database's primary, or None. Each move or restart creates a new object."""
         return next(
-            (instance for instance in self._instances.get(name, ()) if instance.actor == primary_name(name)),
+            (
+                instance
+                for instance in self._actor_instances_by_database.get(name, ())
+                if instance.actor == primary_name(name)
+            ),
             None,
         )
 
-    def has_started(self, actor: str) -> bool:
+    def has_started_dedicated_actor(self, actor: str) -> bool:
         """Return whether a dedicated actor of this name was started, and should still run."""
-        instances = self._instances.get(database_of(actor), ())
+        instances = self._actor_instances_by_database.get(database_of_actor(actor), ())
         return any(
             instance.actor == actor and instance.is_started and instance.database_id and not instance.host
             for instance in instances
         )
 
-    def is_host_adopted(self, entry: DatabaseEntry) -> bool:
+    def has_host_received_full_assignments(self, entry: DatabaseEntry) -> bool:
         """Return whether a database's host has applied a complete list of assignments from this registry.
 
         Until then, that list may still restart the hosted primary. The result is True for a dedicated database.
         """
-        return not entry.host or self._hosts[entry.host].is_adopted
+        return not entry.primary_host or self._hosts[entry.primary_host].has_received_full_assignments
 
-    def schedule(self, name: str) -> None:
+    def schedule_reconcile(self, name: str) -> None:
         """Reconcile a database in the background, and retry until that succeeds."""
-        if name not in self._needs_another_pass:
-            self._spawn(self._retry(name))
-        self._needs_another_pass[name] = True
+        if name not in self._needs_reconcile_by_database:
+            self._spawn(self._reconcile_with_retries(name))
+        self._needs_reconcile_by_database[name] = True
 
-    async def _retry(self, name: str) -> None:
+    async def _reconcile_with_retries(self, name: str) -> None:
         attempt = 0
-        while self._needs_another_pass[name]:
-            self._needs_another_pass[name] = False
+        while self._needs_reconcile_by_database[name]:
+            self._needs_reconcile_by_database[name] = False
             try:
-                async with self._reconcile_slots, self._databases.locked(name):
+                async with self._reconcile_semaphore, self._databases.lock_name(name):
                     await self.reconcile(name)
             except Error as error:
-                self._failure_by_database[name], self._needs_another_pass[name] = error.summary, True
-                await asyncio.sleep(_RETRY_BACKOFF.delay(attempt, machine.here.random()))
+                self._failure_by_database[name], self._needs_reconcile_by_database[name] = error.summary, True
+                await asyncio.sleep(_RETRY_BACKOFF.delay_seconds(attempt, machine.current_machine.random()))
                 attempt += 1
-        del self._needs_another_pass[name]
+        del self._needs_reconcile_by_database[name]
         self._failure_by_database.pop(name, None)
 
     # The caller of each of the following methods holds the database's lock.
 
-    def mark_possibly_running(self, name: str, actors: Iterable[str]) -> None:
+    def mark_actors_possibly_running(self, name: str, actors: Iterable[str]) -> None:
         """Record dedicated actors that may be running. The next `reconcile` stops those that should not."""
-        instances = self._instances.setdefault(name, [])
+        instances = self._actor_instances_by_database.setdefault(name, [])
         known = {instance.actor for instance in instances if not instance.host}
         instances += [ActorInstance(actor, "", "") for actor in actors if actor not in known]
 
-    def restart(self, name: str) -> None:
+    def restart_database_actors(self, name: str) -> None:
         """Restart a database's primary and replicas in the background, if the catalogue still has them."""
-        for instance in self._instances.get(name, ()):
+        for instance in self._actor_instances_by_database.get(name, ()):
             instance.database_id = ""
-        self.schedule(name)
+        self.schedule_reconcile(name)
 
-    async def start_standby(self, entry: DatabaseEntry, node: str) -> None:
+    async def start_standby_primary(self, entry: DatabaseEntry, node: str) -> None:
         """Start a dedicated primary that waits until the hosted primary releases the database's directory.
 
         The next `reconcile` keeps or stops the new primary.
         """
         instance = ActorInstance(primary_name(entry.name), "", entry.database_id)
-        self._instances.setdefault(entry.name, []).append(instance)
-        await self._cluster.start_primary(primary_config(entry, 2 * limits.START_SECONDS), node=node)
+        self._actor_instances_by_database.setdefault(entry.name, []).append(instance)
+        await self._cluster.start_primary(
+            primary_config(entry, 2 * limits.ACTOR_START_TIMEOUT_SECONDS), node=node
+        )
         instance.is_started = True
 
-    async def relocate(self, entry: DatabaseEntry, actor: str, avoid: str, node: str) -> None:
+    async def relocate_dedicated_actor(self, entry: DatabaseEntry, actor: str, avoid: str, node: str) -> None:
         """Stop a dedicated primary or replica, and start it off the node `avoid`. A primary prefers `node`."""
         try:
             if actor == primary_name(entry.name):
-                await self._stop(ActorInstance(actor, "", ""), gracefully=True)
+                await self._stop_actor(ActorInstance(actor, "", ""), gracefully=True)
                 await self._cluster.start_primary(primary_config(entry), avoid, strictly=True, node=node)
             else:
-                await self._cluster.kill(actor)
+                await self._cluster.kill_actor(actor)
                 await self._cluster.start_replica(entry, region_of_replica(actor), avoid, strictly=True)
         except BaseException:
-            self.restart(entry.name)
+            self.restart_database_actors(entry.name)
             raise
 
-    async def ensure_log(self, entry: DatabaseEntry) -> DatabaseEntry:
+    async def ensure_log_bootstrapped(self, entry: DatabaseEntry) -> DatabaseEntry:
         """Give a database followers and a log, unless it has them. Return its current entry."""
         if entry.members is None:
-            await self._rebuilding.write_log_base(entry)
-            entry = await self._databases.commit(entry, await self._bootstrapper.join(entry))
+            await self._database_rebuilder.write_log_base(entry)
+            entry = await self._databases.commit_entry(
+                entry, await self._log_bootstrapper.choose_and_join_followers(entry)
+            )
         if entry.state in (DatabaseState.CREATING, DatabaseState.RECOVERING):
-            await self._bootstrapper.bootstrap_once(entry)
+            await self._log_bootstrapper.bootstrap_if_needed(entry)
         return entry
 
     @contextlib.asynccontextmanager
-    async def prepare_activation(
+    async def prepare_database_wake(
         self, entry: DatabaseEntry, *, briefly: bool = False
     ) -> AsyncGenerator[DatabaseEntry]:
         """Choose and reserve where a database runs, and yield its active entry. Commit the entry in the block.
 
         A database that wakes only `briefly` takes no dedicated slot, because that would start several processes.
         """
-        await self._stop_unwanted(entry.name)  # after the commit, a later registry would take them for wanted
-        entry = await self.ensure_log(entry)
+        await self._stop_unwanted_actors(
+            entry.name
+        )  # after the commit, a later registry would take them for wanted
+        entry = await self.ensure_log_bootstrapped(entry)
         nodes, regions = (
-            await self._surveyor.serving_nodes(cached=True),
-            await self._surveyor.regions(cached=True),
+            await self._node_surveyor.nodes_for_actors(cached=True),
+            await self._node_surveyor.regions(cached=True),
         )
         entry, actor = (
             with_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE),
             primary_name(entry.name),
         )
-        if await self._should_wake_dedicated(entry, len(nodes), briefly=briefly):
+        if await self._should_wake_in_dedicated_actors(entry, len(nodes), briefly=briefly):
             with self._awake_databases.reserve_slot(actor, ""):
                 yield entry
         else:
             async with self._hosts.reserve_slot(actor, entry.region) as host:
                 yield entry.with_hosts({actor: host})
 
-    async def _should_wake_dedicated(self, entry: DatabaseEntry, nodes: int, *, briefly: bool) -> bool:
+    async def _should_wake_in_dedicated_actors(
+        self, entry: DatabaseEntry, nodes: int, *, briefly: bool
+    ) -> bool:
         """Return whether a database should wake in dedicated actors instead of a host. Starting them takes seconds.
 
         With automatic placement it does so only if every database, awake or not, can have a slot. Among more databases
@@ -229,10 +245,13 @@ class Reconciler:
         mode = effective_placement_mode(entry.placement, self._config)
         if mode is not PlacementMode.AUTO:
             return mode is PlacementMode.DEDICATED
-        slots = host_placement.dedicated_slots(self._config, nodes)
-        if briefly or len(self._awake_databases.by_name) > slots:
+        slots = host_placement.max_dedicated_databases(self._config, nodes)
+        if briefly or len(self._awake_databases.entries_by_name) > slots:
             return False
-        return await self._databases.catalogue.count() <= slots and self._awake_databases.load("") < slots
+        return (
+            await self._databases.catalogue.count() <= slots
+            and self._awake_databases.occupied_slots("") < slots
+        )
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
         """Make a database's actors and route match the catalogue. After an error, go on in the background.
@@ -241,50 +260,53 @@ class Reconciler:
         must wait for its turn starts in the background.
         """
         try:
-            entry = self._awake_databases.by_name.get(name)
+            entry = self._awake_databases.entries_by_name.get(name)
             if entry is not None and entry.state is DatabaseState.RECOVERING:
-                async with self.prepare_activation(entry) as active:
-                    entry = await self._databases.commit(active)
+                async with self.prepare_database_wake(entry) as active:
+                    entry = await self._databases.commit_entry(active)
             if entry is None:
                 self._route_publisher.mark_changed(name)
-                await self._stop_unwanted(name)
+                await self._stop_unwanted_actors(name)
                 return
-            await self._stop_unwanted(name, only=primary_name(name))
-            await self._start(entry, primary_name(name))
+            await self._stop_unwanted_actors(name, only=primary_name(name))
+            await self._start_actor(entry, primary_name(name))
             self._route_publisher.mark_changed(name)
             if replicas:
                 await self._reconcile_replicas(entry)
         except BaseException:  # the caller may have been cancelled
-            self.schedule(name)
+            self.schedule_reconcile(name)
             raise
 
     async def open_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
         """Place and start a replica of a hosted database."""
         actor = replica_name(entry.name, region)
         async with self._hosts.reserve_slot(actor, region) as host:
-            entry = await self._databases.commit(entry.with_hosts(entry.hosts | {actor: host}))
+            entry = await self._databases.commit_entry(entry.with_hosts(entry.hosts_by_actor | {actor: host}))
         try:
-            await self._start(entry, actor)
+            await self._start_actor(entry, actor)
         finally:
             self._route_publisher.mark_changed(entry.name)
         return entry
 
     async def _reconcile_replicas(self, entry: DatabaseEntry) -> None:
-        await self._stop_unwanted(entry.name)
-        for actor in entry.copies:
-            await self._start(entry, actor)
-        for region in _unstarted_static_regions(entry):
+        await self._stop_unwanted_actors(entry.name)
+        for actor in entry.hosts_of_expected_actors:
+            await self._start_actor(entry, actor)
+        for region in _regions_missing_static_replica(entry):
             entry = await self.open_replica(entry, region)
 
-    async def _start(self, entry: DatabaseEntry, actor: str) -> None:
-        host, instances = entry.hosts.get(actor, ""), self._instances.setdefault(entry.name, [])
+    async def _start_actor(self, entry: DatabaseEntry, actor: str) -> None:
+        host, instances = (
+            entry.hosts_by_actor.get(actor, ""),
+            self._actor_instances_by_database.setdefault(entry.name, []),
+        )
         instance = next((one for one in instances if (one.actor, one.host) == (actor, host)), None)
         if instance is None:
             instances.append(instance := ActorInstance(actor, host, entry.database_id))
         if instance.is_started:
             return
         if host:
-            await self._hosts[host].assign(start=(guest_config(entry, actor),))
+            await self._hosts[host].send_assignments(start=(guest_config(entry, actor),))
         elif not await self._start_dedicated_actor(entry, actor):
             return
         instance.is_started = True
@@ -295,9 +317,10 @@ class Reconciler:
         Return False if it must wait in the start queue, which reconciles its database later.
         """
         max_starts = sum(
-            max(STARTS_PER_NODE, node.cpus) for node in await self._surveyor.serving_nodes(cached=True)
+            max(CONCURRENT_STARTS_PER_NODE, node.cpus)
+            for node in await self._node_surveyor.nodes_for_actors(cached=True)
         )
-        if not self._start_queue.try_take_turn(actor, max_starts):
+        if not self._start_queue.try_acquire_start_slot(actor, max_starts):
             return False
         try:
             if actor == primary_name(entry.name):
@@ -307,13 +330,18 @@ class Reconciler:
         except BaseException:
             self._start_queue.remove(actor)
             raise
-        self._start_queue.started(actor)
+        self._start_queue.release_slot_when_up(actor)
         return True
 
-    async def _stop_unwanted(self, name: str, only: str = "") -> None:
-        entry, instances = self._awake_databases.by_name.get(name), self._instances.get(name, [])
+    async def _stop_unwanted_actors(self, name: str, only: str = "") -> None:
+        entry, instances = (
+            self._awake_databases.entries_by_name.get(name),
+            self._actor_instances_by_database.get(name, []),
+        )
         wanted = (
-            {(actor, host, entry.database_id) for actor, host in entry.copies.items()} if entry else set()
+            {(actor, host, entry.database_id) for actor, host in entry.hosts_of_expected_actors.items()}
+            if entry
+            else set()
         )
         for instance in [*instances]:
             if (
@@ -321,26 +349,30 @@ class Reconciler:
                 and (instance.actor, instance.host, instance.database_id) not in wanted
             ):
                 has_successor = (
-                    entry is not None and bool(entry.host) and instance.database_id == entry.database_id
+                    entry is not None
+                    and bool(entry.primary_host)
+                    and instance.database_id == entry.database_id
                 )
                 instance.database_id = ""
-                await self._stop(instance, gracefully=has_successor and instance.actor == primary_name(name))
+                await self._stop_actor(
+                    instance, gracefully=has_successor and instance.actor == primary_name(name)
+                )
                 instances.remove(instance)
         if not instances:
-            self._instances.pop(name, None)
+            self._actor_instances_by_database.pop(name, None)
 
-    async def _stop(self, instance: ActorInstance, *, gracefully: bool) -> None:
+    async def _stop_actor(self, instance: ActorInstance, *, gracefully: bool) -> None:
         if instance.host:
-            await self._hosts[instance.host].assign(stop=(instance.actor,))
+            await self._hosts[instance.host].send_assignments(stop=(instance.actor,))
             self._hosts.on_guest_closed(instance.actor, instance.host)
             return
         self._start_queue.remove(instance.actor)
         if gracefully:  # it releases its lease, so that its successor need not wait
             with contextlib.suppress(Error):
-                await self._cluster.actor(
+                await self._cluster.actor_proxy(
                     Primary, instance.actor, seconds=limits.LIVENESS_CHECK_SECONDS
                 ).stop()
-        await self._cluster.kill(instance.actor)
+        await self._cluster.kill_actor(instance.actor)
 
 
 def with_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:
@@ -348,14 +380,16 @@ def with_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> Databa
 
     A region whose nodes are down keeps its replica.
     """
-    replicas = Replication.parse(entry.replication).wanted({*regions, *entry.replicas})
-    return msgspec.structs.replace(entry, replicas=replicas).with_hosts(entry.hosts)
+    replicas = ReplicationSetting.parse(entry.replication).wanted_replica_regions(
+        {*regions, *entry.replica_regions}
+    )
+    return msgspec.structs.replace(entry, replica_regions=replicas).with_hosts(entry.hosts_by_actor)
 
 
 def has_static_replicas(entry: DatabaseEntry) -> bool:
     """Return whether a database's replicas run whenever it is awake, even in hosts."""
-    return Replication.parse(entry.replication).mode is ReplicationMode.STATIC
+    return ReplicationSetting.parse(entry.replication).mode is ReplicationMode.STATIC
 
 
-def _unstarted_static_regions(entry: DatabaseEntry) -> tuple[str, ...]:
-    return entry.on_demand if has_static_replicas(entry) else ()
+def _regions_missing_static_replica(entry: DatabaseEntry) -> tuple[str, ...]:
+    return entry.on_demand_regions if has_static_replicas(entry) else ()

@@ -8,14 +8,14 @@ from typing import Final
 
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
-from raylite.actors.registry.placement.versions import MessageVersions
+from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.routing.routing import Routing
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseState, RoutingTable
 from raylite.policies.errors import Error
-from raylite.policies.system import ROUTING
+from raylite.policies.system import ROUTING_ACTOR_NAME
 
 _COALESCE_SECONDS: Final = 0.1
 """Pause after each update of the routing actor, so that route changes are sent in batches."""
@@ -25,22 +25,28 @@ class RoutePublisher:
     """Publishes changed routes in the background. The routing actor gets the whole table if it missed a change."""
 
     def __init__(
-        self, awake: AwakeDatabases, cluster: Cluster, versions: MessageVersions, detector: FailureDetector
+        self,
+        awake: AwakeDatabases,
+        cluster: Cluster,
+        versions: MessageVersionCounter,
+        detector: FailureDetector,
     ) -> None:
-        self._awake_databases, self._cluster, self._versions, self._detector = (
+        self._awake_databases, self._cluster, self._message_versions, self._failure_detector = (
             awake,
             cluster,
             versions,
             detector,
         )
-        self._delivered_version = 0
-        self._changed: dict[str, None] = {}
-        self._wakeup, self._sending = asyncio.Event(), asyncio.Lock()
+        self._delivered_table_version = 0
+        self._changed_database_names: dict[str, None] = {}
+        self._wakeup, self._publish_lock = asyncio.Event(), asyncio.Lock()
 
     def mark_changed(self, name: str) -> None:
         """Publish a database's route soon."""
-        if self._delivered_version or self._sending.locked():  # otherwise the next message has every route
-            self._changed[name] = None
+        if (
+            self._delivered_table_version or self._publish_lock.locked()
+        ):  # otherwise the next message has every route
+            self._changed_database_names[name] = None
         self._wakeup.set()
 
     async def run(self) -> None:
@@ -49,21 +55,23 @@ class RoutePublisher:
             await self._wakeup.wait()
             self._wakeup.clear()
             await self.flush()
-            await asyncio.sleep(_COALESCE_SECONDS if self._delivered_version else limits.RETRY_SECONDS)
+            await asyncio.sleep(
+                _COALESCE_SECONDS if self._delivered_table_version else limits.RETRY_DELAY_SECONDS
+            )
 
     async def flush(self) -> None:
         """Publish the pending changes now. After a failure, `check_routing_actor` repairs the table."""
         with contextlib.suppress(Error, TimeoutError):
-            async with asyncio.timeout(limits.CALL_SECONDS):
+            async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
                 await self.publish(whole=False)
 
     async def publish(self, *, whole: bool = True) -> None:
         """Send all routes to the routing actor, or only the changed routes if `whole` is false. Raises an `Error`."""
-        async with self._sending:
+        async with self._publish_lock:
             since, changed, entries = (
-                0 if whole else self._delivered_version,
-                self._changed,
-                self._awake_databases.by_name,
+                0 if whole else self._delivered_table_version,
+                self._changed_database_names,
+                self._awake_databases.entries_by_name,
             )
             if since and not changed:
                 return
@@ -73,10 +81,12 @@ class RoutePublisher:
                 if name in entries and entries[name].state is DatabaseState.ACTIVE
             }
             gone = tuple(name for name in changed if name not in routes) if since else ()
-            table = RoutingTable(self._versions.next_version(), routes, since=since, gone=gone)
-            self._changed, self._delivered_version = {}, 0
-            await self._cluster.publish(table)
-            self._delivered_version = table.version
+            table = RoutingTable(
+                self._message_versions.next_version(), routes, base_version=since, removed_databases=gone
+            )
+            self._changed_database_names, self._delivered_table_version = {}, 0
+            await self._cluster.publish_routing_table(table)
+            self._delivered_table_version = table.version
 
     async def check_routing_actor(self) -> None:
         """Resend the routing table if the routing actor's is out of date, and replace that actor if it hangs.
@@ -84,13 +94,17 @@ class RoutePublisher:
         Never raises.
         """
         with contextlib.suppress(Error):
-            expected = self._delivered_version
-            if await self._cluster.published() < expected or not (expected or self._sending.locked()):
+            expected = self._delivered_table_version
+            if await self._cluster.routing_table_version() < expected or not (
+                expected or self._publish_lock.locked()
+            ):
                 await self.publish()
             return
         with contextlib.suppress(Error):
-            if failure := await self._detector.watch(ROUTING, self._cluster.actor(Routing, ROUTING).pid):
-                await self._cluster.replace_routing()
-                restarts.report(ROUTING, failure.cause)
-                self._detector.record_replacement(ROUTING)
+            if failure := await self._failure_detector.watch_actor(
+                ROUTING_ACTOR_NAME, self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).pid
+            ):
+                await self._cluster.replace_routing_actor()
+                restarts.report_restart(ROUTING_ACTOR_NAME, failure.cause)
+                self._failure_detector.record_replacement(ROUTING_ACTOR_NAME)
             await self.publish()

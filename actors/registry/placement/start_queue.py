@@ -11,16 +11,16 @@ from collections.abc import Callable
 from typing import Final
 
 from raylite.actors.ports.cluster import Cluster
-from raylite.actors.service.service import Service, SpawnTask
+from raylite.actors.service.service import ActorService, SpawnTask
 from raylite.policies import limits
 from raylite.policies.errors import Error
-from raylite.policies.system import database_of, primary_name
+from raylite.policies.system import database_of_actor, primary_name
 
-STARTS_PER_NODE: Final = 2
+CONCURRENT_STARTS_PER_NODE: Final = 2
 """Number of dedicated actors that may start at a time for each node. A node with more CPUs allows one for each CPU."""
 
 
-class StartQueue:
+class ActorStartQueue:
     """Limits how many dedicated actors start at a time. Primaries go first, because callers wait for them.
 
     A primary waits only for other primaries. A replica waits for all starts, and for its own primary to open.
@@ -32,30 +32,32 @@ class StartQueue:
     """
 
     def __init__(self, cluster: Cluster, retry: Callable[[str], None], spawn: SpawnTask) -> None:
-        self._cluster, self._retry, self._spawn = cluster, retry, spawn
-        self._max_starts = 1
-        self._waiting: dict[str, None] = {}
+        self._cluster, self._on_database_may_start, self._spawn = cluster, retry, spawn
+        self._max_concurrent_starts = 1
+        self._waiting_actors: dict[str, None] = {}
         self._starting_actors: dict[str, object] = {}
 
-    def try_take_turn(self, actor: str, max_starts: int) -> bool:
+    def try_acquire_start_slot(self, actor: str, max_starts: int) -> bool:
         """Return whether the actor may start now, if `max_starts` starts may run at a time. Otherwise queue the actor.
 
-        After True, call `started` or `remove`.
+        After True, call `release_slot_when_up` or `remove`.
         """
-        self._max_starts, self._waiting[actor] = max_starts, None
+        self._max_concurrent_starts, self._waiting_actors[actor] = max_starts, None
         if actor not in self._actors_allowed_to_start():
             return False
-        del self._waiting[actor]
+        del self._waiting_actors[actor]
         self._starting_actors[actor] = object()
         return True
 
-    def started(self, actor: str) -> None:
+    def release_slot_when_up(self, actor: str) -> None:
         """Wait in the background until a starting actor is up, and then let the next one start."""
         turn = self._starting_actors[actor]
 
         async def wait() -> None:
             with contextlib.suppress(Error):
-                await self._cluster.actor(Service, actor, seconds=limits.PROCESS_START_SECONDS).up()
+                await self._cluster.actor_proxy(
+                    ActorService, actor, seconds=limits.PROCESS_START_TIMEOUT_SECONDS
+                ).up()
             if self._starting_actors.get(actor) is turn:
                 self.remove(actor)
 
@@ -63,23 +65,23 @@ class StartQueue:
 
     def remove(self, actor: str) -> None:
         """Remove a waiting or starting actor from the queue, so that the next actor can start."""
-        self._waiting.pop(actor, None)
+        self._waiting_actors.pop(actor, None)
         self._starting_actors.pop(actor, None)
         for one in self._actors_allowed_to_start():
-            self._retry(database_of(one))
+            self._on_database_may_start(database_of_actor(one))
 
     def _actors_allowed_to_start(self) -> list[str]:
         """Return the waiting actors that may start now without exceeding the limit on concurrent starts."""
-        free = self._max_starts - sum(map(_is_primary, self._starting_actors))
-        primaries = [one for one in self._waiting if _is_primary(one)]
+        free = self._max_concurrent_starts - sum(map(_is_primary, self._starting_actors))
+        primaries = [one for one in self._waiting_actors if _is_primary(one)]
         replicas = [
             one
-            for one in self._waiting
-            if not _is_primary(one) and primary_name(database_of(one)) not in self._starting_actors
+            for one in self._waiting_actors
+            if not _is_primary(one) and primary_name(database_of_actor(one)) not in self._starting_actors
         ]
-        spare = self._max_starts - len(self._starting_actors) - len(primaries)
+        spare = self._max_concurrent_starts - len(self._starting_actors) - len(primaries)
         return primaries[: max(0, free)] + replicas[: max(0, spare)]
 
 
 def _is_primary(actor: str) -> bool:
-    return actor == primary_name(database_of(actor))
+    return actor == primary_name(database_of_actor(actor))

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raylite.policies.hosting import VERSION_COUNTER_BITS
+from raylite.policies.hosting import ASSIGNMENT_VERSION_COUNTER_BITS
 
 
-class MessageVersions:
+class MessageVersionCounter:
     """Issues increasing message versions, above those of all earlier registries. Set `epoch` before use."""
 
     def __init__(self) -> None:
@@ -15,4 +15,4 @@ class MessageVersions:
         """Return the next version."""
         assert self.epoch, "the catalogue is open"
         self._counter += 1
-        return self.epoch << VERSION_COUNTER_BITS | self._counter
+        return self.epoch << ASSIGNMENT_VERSION_COUNTER_BITS | self._counter

@@ -15,9 +15,9 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
 from raylite.policies.quorum import Members
 
-PAGE_DATABASES: Final = 1000
+DATABASES_PER_AUDIT_PAGE: Final = 1000
 """Number of databases that one audit step checks. A step blocks the registry's event loop for a few milliseconds."""
-_STEPS_PER_INTERVAL: Final = 60
+_PAGES_PER_AUDIT_INTERVAL: Final = 60
 """Number of pages of databases that the audit checks within `limits.AUDIT_INTERVAL_SECONDS`.
 
 That interval is also the pause between two passes over all databases.
@@ -25,7 +25,7 @@ That interval is also the pause between two passes over all databases.
 
 SendCheckLogs = Callable[[str, m.CheckLogs], Awaitable[object]]
 """Sends a `CheckLogs` request to the named follower and returns the response, or raises an `Error`."""
-Repair = Callable[[DatabaseEntry, str], Awaitable[object]]
+RepairDatabase = Callable[[DatabaseEntry, str], Awaitable[object]]
 """Wakes a database, so that its primary restores a follower's log or replaces the named follower."""
 
 
@@ -50,7 +50,7 @@ async def find_missing_logs(
                 return None
             if not isinstance(answer, m.MissingLogs):
                 return None
-            found.update(answer.databases)
+            found.update(answer.database_ids)
         return found
 
     answers = await asyncio.gather(*(check(*one) for one in expected.items()))
@@ -62,7 +62,7 @@ def followers_of(members: Members | None) -> list[str]:
     return [one.follower for one in members.current] if members else []
 
 
-class FollowerAudit:
+class FollowerLogAudit:
     """Checks, page by page, that each database's followers still hold its log, and repairs hibernating databases.
 
     A hibernating database has no primary that would notice a lost follower.
@@ -76,8 +76,9 @@ class FollowerAudit:
         clock: Returns the time in seconds.
 
     Attributes:
-        uncompacted_ids: The ids of databases of which a follower still has entries that the others have compacted.
-        first_scan_done: Set once `holder_sets` covers every database.
+        uncompacted_database_ids: The ids of databases of which a follower still has entries that the others have
+            compacted.
+        first_scan_done: Set once `log_holder_sets` covers every database.
     """
 
     def __init__(
@@ -85,110 +86,130 @@ class FollowerAudit:
         page: Callable[[str, int], Awaitable[Sequence[DatabaseEntry]]],
         present: Callable[[], Awaitable[set[str]]],
         ask: SendCheckLogs,
-        repair: Repair,
+        repair: RepairDatabase,
         max_repairs: Callable[[], Awaitable[int]],
         clock: Callable[[], float] = boottime,
     ) -> None:
-        self._fetch_page, self._present, self._ask, self._repair = page, present, ask, repair
-        self._get_max_repairs, self._clock = max_repairs, clock
+        (
+            self._fetch_catalogue_page,
+            self._get_followers_on_live_nodes,
+            self._send_check_logs,
+            self._repair_database,
+        ) = page, present, ask, repair
+        self._get_max_concurrent_repairs, self._clock = max_repairs, clock
         self._page_cursor = ""
-        self._silent_since: dict[str, float] = {}
+        self._silent_since_by_follower: dict[str, float] = {}
         self._repair_tried_at: dict[str, float] = {}
-        self._holders_this_pass: set[frozenset[str]] = set()
-        self._holders_last_pass: set[frozenset[str]] = set()
-        self.uncompacted_ids: set[str] = set()
+        self._log_holder_sets_this_pass: set[frozenset[str]] = set()
+        self._log_holder_sets_last_pass: set[frozenset[str]] = set()
+        self.uncompacted_database_ids: set[str] = set()
         self.first_scan_done = asyncio.Event()
 
     @property
-    def holder_sets(self) -> set[frozenset[str]]:
+    def log_holder_sets(self) -> set[frozenset[str]]:
         """The distinct sets of followers that hold a database's log, as of each database's last check.
 
         An unresponsive member is assumed to hold the log.
         """
-        return self._holders_last_pass | self._holders_this_pass
+        return self._log_holder_sets_last_pass | self._log_holder_sets_this_pass
 
-    def add_holder_set(self, members: Members | None) -> None:
-        """Add the members of a database that the audit may not have seen yet to `holder_sets`."""
+    def add_log_holder_set(self, members: Members | None) -> None:
+        """Add the members of a database that the audit may not have seen yet to `log_holder_sets`."""
         if members is not None:
-            self._holders_this_pass.add(frozenset(followers_of(members)))
+            self._log_holder_sets_this_pass.add(frozenset(followers_of(members)))
 
     def forget_followers(self, followers: Collection[str]) -> None:
-        """Remove from `holder_sets` every set with one of these followers, which belong to no database any more."""
-        self._holders_last_pass = {one for one in self._holders_last_pass if one.isdisjoint(followers)}
-        self._holders_this_pass = {one for one in self._holders_this_pass if one.isdisjoint(followers)}
+        """Remove from `log_holder_sets` every set with one of these followers, which belong to no database any more."""
+        self._log_holder_sets_last_pass = {
+            one for one in self._log_holder_sets_last_pass if one.isdisjoint(followers)
+        }
+        self._log_holder_sets_this_pass = {
+            one for one in self._log_holder_sets_this_pass if one.isdisjoint(followers)
+        }
 
     async def run(self) -> None:
         """Check every database once without repairs, and then audit until cancelled."""
-        await self.scan_all()
+        await self.scan_all_databases()
         while True:
             await asyncio.sleep(
-                limits.AUDIT_INTERVAL_SECONDS / (_STEPS_PER_INTERVAL if self._page_cursor else 1)
+                limits.AUDIT_INTERVAL_SECONDS / (_PAGES_PER_AUDIT_INTERVAL if self._page_cursor else 1)
             )
             with contextlib.suppress(Error):
-                while not await self.step():
+                while not await self.audit_next_page():
                     pass
 
-    async def scan_all(self) -> None:
+    async def scan_all_databases(self) -> None:
         """Check every database once, without pauses or repairs, and then set `first_scan_done`."""
         after, silent = "", set[str]()
 
         async def ask(follower: str, message: m.CheckLogs) -> object:
             # a silent follower causes only one timeout
-            return None if follower in silent else await self._ask(follower, message)
+            return None if follower in silent else await self._send_check_logs(follower, message)
 
         while not self.first_scan_done.is_set():
             try:
-                entries = await self._fetch_page(after, PAGE_DATABASES)
+                entries = await self._fetch_catalogue_page(after, DATABASES_PER_AUDIT_PAGE)
             except Error:
-                await asyncio.sleep(limits.PERIODIC_CHECK_SECONDS)
+                await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
                 continue
             found = await find_missing_logs(ask, entries)
             silent.update(one for one, lost in found.items() if lost is None)
-            self._record_holders(entries, found)
-            if len(entries) < PAGE_DATABASES:
+            self._record_log_holders(entries, found)
+            if len(entries) < DATABASES_PER_AUDIT_PAGE:
                 self.first_scan_done.set()
             else:
                 after = entries[-1].name
 
-    def _record_holders(self, entries: Sequence[DatabaseEntry], found: Mapping[str, set[str] | None]) -> None:
+    def _record_log_holders(
+        self, entries: Sequence[DatabaseEntry], found: Mapping[str, set[str] | None]
+    ) -> None:
         for entry in entries:
             if members := followers_of(entry.members):
                 held = (one for one in members if entry.database_id not in (found[one] or ()))
-                self._holders_this_pass.add(frozenset(held))
+                self._log_holder_sets_this_pass.add(frozenset(held))
 
-    async def step(self) -> bool:
+    async def audit_next_page(self) -> bool:
         """Check the logs of the next page of databases, and repair first the databases that have lost the most logs.
 
         Return False if time ran out before all repairs had started.
         """
-        entries = await self._fetch_page(self._page_cursor, PAGE_DATABASES)
-        found, now = await find_missing_logs(self._ask, entries), self._clock()
-        self._record_holders(entries, found)
+        entries = await self._fetch_catalogue_page(self._page_cursor, DATABASES_PER_AUDIT_PAGE)
+        found, now = await find_missing_logs(self._send_check_logs, entries), self._clock()
+        self._record_log_holders(entries, found)
         responding = {one for one, lost in found.items() if lost is not None}
-        silent = dict.fromkeys(found, now) | self._silent_since
-        self._silent_since = {one: since for one, since in silent.items() if one not in responding}
-        gone = {
-            one for one, since in self._silent_since.items() if now - since >= limits.FOLLOWER_GONE_SECONDS
+        silent = dict.fromkeys(found, now) | self._silent_since_by_follower
+        self._silent_since_by_follower = {
+            one: since for one, since in silent.items() if one not in responding
         }
-        present = await self._present() if gone else set[str]()
-        slots, until = asyncio.Semaphore(await self._get_max_repairs()), now + limits.AUDIT_INTERVAL_SECONDS
+        gone = {
+            one
+            for one, since in self._silent_since_by_follower.items()
+            if now - since >= limits.FOLLOWER_GONE_SECONDS
+        }
+        present = await self._get_followers_on_live_nodes() if gone else set[str]()
+        slots, until = (
+            asyncio.Semaphore(await self._get_max_concurrent_repairs()),
+            now + limits.AUDIT_INTERVAL_SECONDS,
+        )
 
         to_repair: list[tuple[DatabaseEntry, list[str]]] = []
         for entry in entries:
             members = followers_of(entry.members)
             empty = [one for one in members if entry.database_id in (found[one] or ())]
             replaceable = [one for one in members if one in gone and present - gone - set(members)]
-            if entry.asleep and (empty or replaceable or entry.database_id in self.uncompacted_ids):
+            if entry.is_hibernating and (
+                empty or replaceable or entry.database_id in self.uncompacted_database_ids
+            ):
                 to_repair.append((entry, [*replaceable, *empty]))
 
         async def repair(entry: DatabaseEntry, lost: list[str]) -> bool:
             async with slots:
                 if self._clock() >= until:
                     return False
-                self.uncompacted_ids.discard(entry.database_id)
+                self.uncompacted_database_ids.discard(entry.database_id)
                 self._repair_tried_at[entry.database_id] = self._clock()
                 with contextlib.suppress(Error):  # the next pass tries again
-                    await self._repair(entry, next((one for one in lost if one in gone), ""))
+                    await self._repair_database(entry, next((one for one in lost if one in gone), ""))
                 return True
 
         self._repair_tried_at = {
@@ -197,7 +218,10 @@ class FollowerAudit:
         to_repair.sort(key=lambda one: (-len(one[1]), self._repair_tried_at[one[0].database_id]))
         if not all(await asyncio.gather(*(repair(*one) for one in to_repair))):
             return False
-        self._page_cursor = entries[-1].name if len(entries) == PAGE_DATABASES else ""
+        self._page_cursor = entries[-1].name if len(entries) == DATABASES_PER_AUDIT_PAGE else ""
         if not self._page_cursor:
-            self._holders_last_pass, self._holders_this_pass = self._holders_this_pass, set()
+            self._log_holder_sets_last_pass, self._log_holder_sets_this_pass = (
+                self._log_holder_sets_this_pass,
+                set(),
+            )
         return True

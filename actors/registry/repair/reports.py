@@ -7,14 +7,14 @@ import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 
 from raylite.actors.registry.catalogue.awake import region_of_replica
-from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.placement.reconciler import Reconciler
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
-from raylite.policies.system import database_of, primary_name, replica_name
+from raylite.policies.system import database_of_actor, primary_name, replica_name
 
 
 class FailureReportHandler:
@@ -26,33 +26,35 @@ class FailureReportHandler:
 
     def __init__(
         self,
-        databases: Databases,
-        reconciler: Reconciler,
+        databases: DatabaseEntryStore,
+        reconciler: DatabaseActorReconciler,
         supervision: ActorSupervisor,
         membership: MembershipRepair,
         lookup: Callable[[str], Awaitable[DatabaseEntry]],
     ) -> None:
         self._databases, self._reconciler, self._supervisor = databases, reconciler, supervision
-        self._membership_repair, self._lookup = membership, lookup
+        self._membership_repair, self._look_up_database = membership, lookup
 
     async def on_primary_missing(self, name: str) -> bool:
         """Handle a report of an unreachable primary. Return whether the primary was replaced."""
-        if (entry := self._databases.active(name)) and entry.host:
-            self._membership_repair.repeat_bootstrap(entry)
+        if (entry := self._databases.find_active(name)) and entry.primary_host:
+            self._membership_repair.repeat_log_bootstrap(entry)
             return False
-        entry = await self._lookup(name)
-        if not entry.asleep:
+        entry = await self._look_up_database(name)
+        if not entry.is_hibernating:
             return await self._replace_primary_if_failed(entry)
         async with self._databases.lock_entry(entry) as current:
-            if current.asleep:  # the reporter may be a replica that should have stopped
-                replicas = (replica_name(current.name, region) for region in current.replicas)
-                self._reconciler.mark_possibly_running(current.name, (primary_name(current.name), *replicas))
+            if current.is_hibernating:  # the reporter may be a replica that should have stopped
+                replicas = (replica_name(current.name, region) for region in current.replica_regions)
+                self._reconciler.mark_actors_possibly_running(
+                    current.name, (primary_name(current.name), *replicas)
+                )
                 await self._reconciler.reconcile(current.name)
         return False
 
     async def on_primaries_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
-        awake = {one: self._databases.awake.by_id(one) for one in database_ids}
+        awake = {one: self._databases.awake_databases.find_by_id(one) for one in database_ids}
         others = [one for one, entry in awake.items() if entry is None]
         existing = await self._databases.catalogue.existing_ids(others) if others else ()
         slots = asyncio.Semaphore(limits.CONCURRENT_PRIMARY_REPLACEMENTS)
@@ -63,18 +65,24 @@ class FailureReportHandler:
                     await self._replace_primary_if_failed(entry)
 
         await asyncio.gather(
-            *(check(one) for one in awake.values() if one and one.name in self._databases.awake.dedicated)
+            *(
+                check(one)
+                for one in awake.values()
+                if one and one.name in self._databases.awake_databases.dedicated_names
+            )
         )
         return tuple(one for one in others if one not in existing)
 
     async def on_replica_lost(self, replica: str) -> bool:
         """Handle a report of a silent replica. Return whether the replica was replaced."""
-        entry = await self._databases.get(database_of(replica))
-        is_started = self._reconciler.has_started(replica)
+        entry = await self._databases.get(database_of_actor(replica))
+        is_started = self._reconciler.has_started_dedicated_actor(replica)
         return is_started and await self._supervisor.replace_replica_if_failed(
             entry, region_of_replica(replica)
         )
 
     async def _replace_primary_if_failed(self, entry: DatabaseEntry) -> bool:
-        is_started = not entry.host and self._reconciler.has_started(primary_name(entry.name))
+        is_started = not entry.primary_host and self._reconciler.has_started_dedicated_actor(
+            primary_name(entry.name)
+        )
         return is_started and await self._supervisor.replace_primary_if_failed(entry)

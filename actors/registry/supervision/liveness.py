@@ -16,32 +16,32 @@ from typing import Final, NamedTuple, TypeVar
 from raylite.actors.follower.follower import Follower
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.progress import STALL_SECONDS, Progress
+from raylite.actors.platform.progress import LOOP_STALL_SECONDS, EventLoopHealth
 from raylite.actors.ports.cluster import ActorProcessState, Cluster
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.restarts import RestartCause
-from raylite.policies.system import FollowerSite
+from raylite.policies.system import FollowerLocation
 
 T = TypeVar("T")
 
-MAX_SPIN_CPU_SECONDS: Final = 5.0
+MAX_UNRESPONSIVE_CPU_SECONDS: Final = 5.0
 """CPU time that an actor's event loop may use without responding before the actor counts as hung.
 
 Unlike elapsed time, CPU time does not depend on the machine's load.
 """
 _CHECK_PAUSE_SECONDS: Final = 0.5
 """Pause before the first check of an unresponsive actor. Later pauses grow, because checks add to the load."""
-_MAX_PAUSE_SECONDS: Final = 5.0
-_PROBE_SECONDS: Final = 2 * STALL_SECONDS
+_MAX_CHECK_PAUSE_SECONDS: Final = 5.0
+_PROBE_TIMEOUT_SECONDS: Final = 2 * LOOP_STALL_SECONDS
 """Time that the followers on an unresponsive actor's node have to report the progress of that actor's process."""
-_WITNESS_SECONDS: Final = 1.0
+_OTHER_NODE_PROBE_TIMEOUT_SECONDS: Final = 1.0
 """Timeout of a probe of a follower on another node than the unresponsive actor's.
 
 A response shows that the probing process is neither slow nor cut off from the network.
 """
-_MAX_WITNESSES: Final = 5
-_MAX_BACKOFF: Final = 8
+_MAX_OTHER_NODES_PROBED: Final = 5
+_MAX_BACKOFF_FACTOR: Final = 8
 _BACKOFF_RESET_SECONDS: Final = 1800.0
 """Time without a replacement after which an actor's earlier replacements are forgotten."""
 
@@ -50,7 +50,7 @@ class ActorFailure(NamedTuple):
     """Why an actor must be replaced. The cause is `CRASH` if the actor has no process."""
 
     cause: RestartCause
-    process: ActorProcessState
+    process_state: ActorProcessState
 
     @property
     def is_node_lost(self) -> bool:
@@ -71,14 +71,14 @@ class FailureDetector:
     def __init__(
         self,
         cluster: Cluster,
-        sites: Callable[[], Sequence[FollowerSite]],
-        limit_seconds: float = limits.START_SECONDS,
+        sites: Callable[[], Sequence[FollowerLocation]],
+        limit_seconds: float = limits.ACTOR_START_TIMEOUT_SECONDS,
     ) -> None:
-        self._cluster, self._get_sites, self._hang_limit_seconds = cluster, sites, limit_seconds
-        self._replacements: dict[str, tuple[int, float]] = {}
+        self._cluster, self._get_follower_sites, self._hang_limit_seconds = cluster, sites, limit_seconds
+        self._last_replacement_by_actor: dict[str, tuple[int, float]] = {}
         """The backoff of each actor, and the time of its last replacement."""
 
-    async def watch(self, actor: str, works: Callable[[], Awaitable[object]]) -> ActorFailure | None:
+    async def watch_actor(self, actor: str, works: Callable[[], Awaitable[object]]) -> ActorFailure | None:
         """Return how the actor has failed, or None as soon as `works` returns a true value.
 
         `works` is called repeatedly. An `Error` from it counts as false.
@@ -97,64 +97,74 @@ class FailureDetector:
 
     def backoff_factor(self, actor: str) -> int:
         """Return the factor by which recent replacements lengthen an actor's time limits."""
-        factor, replaced_at = self._replacements.get(actor, (1, 0.0))
+        factor, replaced_at = self._last_replacement_by_actor.get(actor, (1, 0.0))
         return factor if boottime() - replaced_at < _BACKOFF_RESET_SECONDS else 1
 
     def record_replacement(self, actor: str) -> None:
         """Record that an actor was replaced, and double its time limits, because it may only have been slow."""
-        self._replacements = {
-            name: one for name, one in self._replacements.items() if self.backoff_factor(name) > 1
+        self._last_replacement_by_actor = {
+            name: one
+            for name, one in self._last_replacement_by_actor.items()
+            if self.backoff_factor(name) > 1
         }
-        self._replacements[actor] = min(2 * self.backoff_factor(actor), _MAX_BACKOFF), boottime()
+        self._last_replacement_by_actor[actor] = (
+            min(2 * self.backoff_factor(actor), _MAX_BACKOFF_FACTOR),
+            boottime(),
+        )
 
     async def _wait_for_failure(self, actor: str, responded: asyncio.Event) -> ActorFailure:
         watched, since, silent_at_cpu = None, boottime(), math.inf
         while True:
-            await asyncio.sleep(min(_CHECK_PAUSE_SECONDS + (boottime() - since) / 4, _MAX_PAUSE_SECONDS))
-            process, backoff = await self._cluster.whereabouts(actor), self.backoff_factor(actor)
+            await asyncio.sleep(
+                min(_CHECK_PAUSE_SECONDS + (boottime() - since) / 4, _MAX_CHECK_PAUSE_SECONDS)
+            )
+            process, backoff = await self._cluster.actor_process_state(actor), self.backoff_factor(actor)
             if process == ActorProcessState():
                 return ActorFailure(RestartCause.CRASH, process)
             if process != watched:  # it has started, or has been restarted
                 watched, since, silent_at_cpu = process, boottime(), math.inf
-            progress, is_node_lost = await self._probe(process)
-            seconds = limits.PROCESS_START_SECONDS if process.starting else self._hang_limit_seconds
+            progress, is_node_lost = await self._probe_process(process)
+            seconds = (
+                limits.PROCESS_START_TIMEOUT_SECONDS if process.is_starting else self._hang_limit_seconds
+            )
             is_hung = boottime() - since >= seconds * backoff
             if progress is not None:
                 silent_at_cpu = min(math.inf if responded.is_set() else silent_at_cpu, progress.cpu_seconds)
                 responded.clear()
                 is_hung |= (
                     progress.is_stalled
-                    or progress.cpu_seconds - silent_at_cpu >= MAX_SPIN_CPU_SECONDS * backoff
+                    or progress.cpu_seconds - silent_at_cpu >= MAX_UNRESPONSIVE_CPU_SECONDS * backoff
                 )
-            if (is_hung or is_node_lost) and await self._cluster.whereabouts(actor) == process:
+            if (is_hung or is_node_lost) and await self._cluster.actor_process_state(actor) == process:
                 return ActorFailure(RestartCause.NODE_LOST if is_node_lost else RestartCause.HUNG, process)
 
-    async def _probe(self, process: ActorProcessState) -> tuple[Progress | None, bool]:
+    async def _probe_process(self, process: ActorProcessState) -> tuple[EventLoopHealth | None, bool]:
         """Ask the followers on a process's node whether the process makes progress.
 
         Return the progress, or None, and whether the node is lost: it does not respond, but another node does.
         """
-        sites = self._get_sites()
+        sites = self._get_follower_sites()
         local = [site.follower for site in sites if site.node == process.node]
         if not local:
             return None, False
         if len(local) == len(sites):  # with one node, any follower will do, and its silence proves nothing
-            local = [local[int(machine.here.random() * len(local))]]
+            local = [local[int(machine.current_machine.random() * len(local))]]
         others = [*{site.node: site.follower for site in sites if site.node != process.node}.values()]
 
-        async def observe(name: str) -> Progress:
-            follower = self._cluster.actor(Follower, name, seconds=_PROBE_SECONDS)
-            if process.starting:
+        async def observe(name: str) -> EventLoopHealth:
+            follower = self._cluster.actor_proxy(Follower, name, seconds=_PROBE_TIMEOUT_SECONDS)
+            if process.is_starting:
                 await follower.up()
-                return Progress(is_stalled=False)
+                return EventLoopHealth(is_stalled=False)
             return await follower.observe(process.pid)
 
         async def witness(name: str) -> bool:
-            await self._cluster.actor(Follower, name, seconds=_WITNESS_SECONDS).up()
+            await self._cluster.actor_proxy(Follower, name, seconds=_OTHER_NODE_PROBE_TIMEOUT_SECONDS).up()
             return True
 
         progress, has_witness = await asyncio.gather(
-            _first_response(map(observe, local)), _first_response(map(witness, others[:_MAX_WITNESSES]))
+            _first_response(map(observe, local)),
+            _first_response(map(witness, others[:_MAX_OTHER_NODES_PROBED])),
         )
         return progress, progress is None and has_witness is not None
 

@@ -9,25 +9,25 @@ from raylite.actors.platform import log
 from raylite.actors.platform.machine import wall_seconds
 from raylite.policies.hosting import is_primary_or_replica
 from raylite.policies.restarts import Restart, RestartCause
-from raylite.policies.system import database_of
+from raylite.policies.system import database_of_actor
 
-_DETAIL_CHARACTERS: Final = 2000
+_MAX_RESTART_DETAIL_CHARACTERS: Final = 2000
 """Maximum length of the detail in a restart's log message.
 
 Ray's report of a memory shortage lists the node's largest processes, and can be several pages long.
 """
 
-listeners: Final[set[Callable[[Restart], None]]] = set()
+restart_listeners: Final[set[Callable[[Restart], None]]] = set()
 """The callbacks that are called with each actor restart. They must not block.
 
 On Ray, each process adds a callback that writes to the cluster's restart history.
 """
 
 
-def report(actor: str, cause: RestartCause, detail: str = "") -> None:
+def report_restart(actor: str, cause: RestartCause, detail: str = "") -> None:
     """Report that an actor's process has ended, and that another takes its place. Never blocks."""
-    text = f"{actor}: {cause}" + (f": {detail[:_DETAIL_CHARACTERS]}" if detail else "")
-    database = database_of(actor) if is_primary_or_replica(actor) else ""
+    text = f"{actor}: {cause}" + (f": {detail[:_MAX_RESTART_DETAIL_CHARACTERS]}" if detail else "")
+    database = database_of_actor(actor) if is_primary_or_replica(actor) else ""
     log.write_event(log.Event("restart", text, actor.partition(":")[0], database=database))
-    for listener in listeners:
+    for listener in restart_listeners:
         listener(Restart(actor, cause, wall_seconds()))

@@ -15,27 +15,27 @@ from raylite.actors.core import messages as m
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import ActorFailure, FailureDetector
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Error
 from raylite.policies.quorum import Member, Members, has_quorum_without
 from raylite.policies.restarts import RestartCause
-from raylite.policies.status import BLOCKED_STATE
-from raylite.policies.system import REGISTRY, PrimaryConfig, primary_name, replica_name
+from raylite.policies.status import PRIMARY_BLOCKED_STATE
+from raylite.policies.system import REGISTRY_ACTOR_NAME, PrimaryConfig, primary_name, replica_name
 
 GetPrimaryConfig = Callable[[DatabaseEntry], PrimaryConfig]
-Inspect = Callable[[str, Member], Awaitable[object]]
+InspectDatabaseLog = Callable[[str, Member], Awaitable[object]]
 """Returns the state of a member's log, given the database's id."""
-InspectMember = Callable[[Member], Awaitable[object]]
+InspectMemberLog = Callable[[Member], Awaitable[object]]
 """Returns the state of a member's log, or raises an `Error`."""
-LockEntry = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
+LockDatabaseEntry = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
 """Locks a database and yields its current entry. See `Databases.lock_entry`."""
 Bootstrap = Callable[[DatabaseEntry], Awaitable[None]]
 """Creates a database's log on its members. Safe to repeat."""
 StartActor = Callable[[str, bool], Awaitable[None]]
 
-PROBE_SECONDS = 2.0
+FOLLOWER_PROBE_TIMEOUT_SECONDS = 2.0
 """Time that a follower has to answer a probe. It does not depend on the length of a lease."""
 _STATE_OPEN, _STATE_OVER = "open", "over"
 
@@ -54,9 +54,9 @@ class ActorSupervisor:
         self,
         cluster: Cluster,
         config_of: GetPrimaryConfig,
-        inspect: Inspect,
+        inspect: InspectDatabaseLog,
         detector: FailureDetector,
-        locked_entry: LockEntry,
+        locked_entry: LockDatabaseEntry,
         found: Bootstrap,
         config: Config = DEFAULT_CONFIG,
     ) -> None:
@@ -65,13 +65,13 @@ class ActorSupervisor:
             config_of,
             config.lease_seconds,
         )
-        self._inspect, self._detector, self._locked_entry, self._bootstrap_log = (
+        self._inspect_log, self._failure_detector, self._lock_database_entry, self._bootstrap_log = (
             inspect,
             detector,
             locked_entry,
             found,
         )
-        self._actors_under_check: set[str] = set()
+        self._actors_being_diagnosed: set[str] = set()
 
     async def replace_primary_if_failed(self, entry: DatabaseEntry) -> bool:
         """Replace a database's primary if it has failed and has no lease. Return whether it was replaced.
@@ -93,7 +93,9 @@ class ActorSupervisor:
         return await self._replace_if_failed(
             entry,
             actor,
-            lambda: self._detector.watch(actor, self._cluster.actor(Service, actor).status),
+            lambda: self._failure_detector.watch_actor(
+                actor, self._cluster.actor_proxy(ActorService, actor).status
+            ),
             lambda avoid, strictly: self._cluster.start_replica(entry, region, avoid, strictly=strictly),
         )
 
@@ -104,51 +106,51 @@ class ActorSupervisor:
         diagnose: Callable[[], Awaitable[ActorFailure | None]],
         start: StartActor,
     ) -> bool:
-        if actor in self._actors_under_check:
+        if actor in self._actors_being_diagnosed:
             return False
-        self._actors_under_check.add(actor)
+        self._actors_being_diagnosed.add(actor)
         try:
             if (failure := await diagnose()) is None:
                 return False
-            async with self._locked_entry(entry) as found:
+            async with self._lock_database_entry(entry) as found:
                 # Meanwhile the database may have hibernated or moved, or a move may have restarted the actor.
-                if found.copies.get(actor) != "" or found.asleep:
+                if found.hosts_of_expected_actors.get(actor) != "" or found.is_hibernating:
                     return False
-                if (await self._cluster.whereabouts(actor)).pid != failure.process.pid:
+                if (await self._cluster.actor_process_state(actor)).pid != failure.process_state.pid:
                     return False
-                await self._cluster.kill(actor)
+                await self._cluster.kill_actor(actor)
                 detail = "the actor had no process" if failure.cause is RestartCause.CRASH else ""
-                restarts.report(actor, failure.cause, detail)
-                self._detector.record_replacement(actor)
-                await start(failure.process.node, failure.is_node_lost)
+                restarts.report_restart(actor, failure.cause, detail)
+                self._failure_detector.record_replacement(actor)
+                await start(failure.process_state.node, failure.is_node_lost)
             return True
         finally:
-            self._actors_under_check.remove(actor)
+            self._actors_being_diagnosed.remove(actor)
 
     async def _detect_primary_failure(self, entry: DatabaseEntry, members: Members) -> ActorFailure | None:
         actor, state = primary_name(entry.name), ""
 
         async def has_no_lease() -> bool:
             return await has_lease_expired(
-                members, lambda one: self._inspect(entry.database_id, one), PROBE_SECONDS
+                members, lambda one: self._inspect_log(entry.database_id, one), FOLLOWER_PROBE_TIMEOUT_SECONDS
             )
 
         async def has_opened() -> bool:
             # A blocked primary has no time limit. Its node may hold the only evidence of a missing write, and a primary
             # on another node would open the database without that write.
             nonlocal state
-            state = (await self._cluster.actor(Service, actor).status()).state
-            return state in (_STATE_OPEN, _STATE_OVER, BLOCKED_STATE)
+            state = (await self._cluster.actor_proxy(ActorService, actor).status()).state
+            return state in (_STATE_OPEN, _STATE_OVER, PRIMARY_BLOCKED_STATE)
 
         with contextlib.suppress(Error):  # a follower without the log cannot vote
             await self._bootstrap_log(entry)
         if not await has_no_lease():
             return None
-        failure = await self._detector.watch(actor, has_opened)
+        failure = await self._failure_detector.watch_actor(actor, has_opened)
         if state == _STATE_OVER or (state == _STATE_OPEN and len(await self._cluster.nodes()) > 1):
             # If a primary that responds gets no lease, it has stopped serving or its node cannot reach the followers.
-            failure = ActorFailure(RestartCause.HUNG, await self._cluster.whereabouts(actor))
-            await asyncio.sleep(self._lease_seconds * self._detector.backoff_factor(actor))
+            failure = ActorFailure(RestartCause.HUNG, await self._cluster.actor_process_state(actor))
+            await asyncio.sleep(self._lease_seconds * self._failure_detector.backoff_factor(actor))
         return failure if failure and await has_no_lease() else None
 
 
@@ -156,16 +158,16 @@ async def detect_registry_failure(
     detector: FailureDetector,
     responds: Callable[[], Awaitable[object]],
     members: Members,
-    inspect: InspectMember,
+    inspect: InspectMemberLog,
 ) -> ActorFailure | None:
     """Return the registry's failure if its process hangs or is cut off and certainly has no lease, or else None."""
-    failure = await detector.watch(REGISTRY, responds)
+    failure = await detector.watch_actor(REGISTRY_ACTOR_NAME, responds)
     if failure is None or failure.cause is RestartCause.CRASH:  # its next caller starts it
         return None
-    return failure if await has_lease_expired(members, inspect, PROBE_SECONDS) else None
+    return failure if await has_lease_expired(members, inspect, FOLLOWER_PROBE_TIMEOUT_SECONDS) else None
 
 
-async def has_lease_expired(members: Members, inspect: InspectMember, seconds: float) -> bool:
+async def has_lease_expired(members: Members, inspect: InspectMemberLog, seconds: float) -> bool:
     """Return whether it is certain that no quorum grants a lease. An unresponsive follower may grant one."""
     free: list[Member] = []
 

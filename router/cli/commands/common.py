@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raylite.router.cli.commands.help import argument
-from raylite.router.client.moments import CLOCK_SKEW_SECONDS
+from raylite.router.client.moments import MAX_CLOCK_SKEW_SECONDS
 
 if TYPE_CHECKING:
     from raylite.router.cli.session import CliSession
@@ -19,7 +19,7 @@ TIME_FORMAT_HELP: Final = (
     "Give a time in ISO 8601 format (2026-01-31T12:00:00Z), as seconds or milliseconds since 1970, "
     "or as in '10 minutes ago'. "
     "A time without a zone is read as UTC. "
-    f"A time more than {CLOCK_SKEW_SECONDS:g} s ahead of this machine's clock is refused."
+    f"A time more than {MAX_CLOCK_SKEW_SECONDS:g} s ahead of this machine's clock is refused."
 )
 UNKNOWN_REGION_HELP: Final = (
     "An unknown region is an error if raylite simulates its regions on one machine. "

@@ -9,7 +9,7 @@ import click
 
 from raylite.policies import limits
 from raylite.policies.config import PLACEMENTS
-from raylite.policies.placement.replication import Replication
+from raylite.policies.placement.replication import ReplicationSetting
 from raylite.router.cli.commands.common import (
     UNKNOWN_REGION_HELP,
     data_option,
@@ -20,7 +20,7 @@ from raylite.router.cli.commands.common import (
 )
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP, runs_in
+from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP, describe_primary_placement
 
 DEFAULT_LIST_LIMIT: Final = 100
 """The number of databases that `raylite list` shows by default, without --json."""
@@ -71,10 +71,10 @@ def create(
     from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
-        entry = session.create(name, location, replication, mode)
-        reports.databases([entry], as_json=as_json)
-    for region in Replication.parse(replication).regions_without_nodes(entry.replicas):
-        output.note(f"Warning: {name} has no replica in {region!r}, because that region has no node.")
+        entry = session.create_database(name, location, replication, mode)
+        reports.print_databases([entry], as_json=as_json)
+    for region in ReplicationSetting.parse(replication).regions_without_nodes(entry.replica_regions):
+        output.print_note(f"Warning: {name} has no replica in {region!r}, because that region has no node.")
 
 
 @click.command(
@@ -120,17 +120,18 @@ def list_(
     is_filtered = bool(pattern or after or awake)
     shown = limit or (None if as_json else DEFAULT_LIST_LIMIT)
     with joined(data_dir) as session:
-        page = session.page(
+        page = session.database_page(
             pattern, shown and shown + 1, after, awake=awake
         )  # the extra one shows that more follow
         entries = page.entries[:shown]
         if is_filtered or limit:
-            reports.databases(entries, as_json=as_json, detailed=True, empty="No databases match.")
+            reports.print_databases(entries, as_json=as_json, detailed=True, empty="No databases match.")
         else:
-            reports.databases(entries, as_json=as_json)
+            reports.print_databases(entries, as_json=as_json)
     if len(page.entries) > len(entries):
-        output.note(
-            f"Showing {len(entries):,} of {page.total:,} databases. For the next page, use --after {entries[-1].name}"
+        output.print_note(
+            f"Showing {len(entries):,} of {page.total_matches:,} databases. For "
+            f"the next page, use --after {entries[-1].name}"
         )
 
 
@@ -147,8 +148,8 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
-        found = session.info(name)
-        reports.info(found, session.starting(found), as_json=as_json)
+        found = session.database_info(name)
+        reports.print_database_info(found, session.starting_replicas(found), as_json=as_json)
 
 
 @click.command(
@@ -182,13 +183,13 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
     with joined(data_dir) as session:
         if mode is not None:
             session.set_placement(name, mode)
-        found = session.info(name)
+        found = session.database_info(name)
         facts: dict[str, object] = {"database": found.name, "placement": found.placement}
         if as_json:
             facts |= {"host": found.host, "asleep": found.asleep}
         else:
-            facts["runs_in"] = runs_in(found.host, asleep=found.asleep)
-        output.show(facts, as_json=as_json)
+            facts["runs_in"] = describe_primary_placement(found.host, asleep=found.asleep)
+        output.print_fields(facts, as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite delete shop", "raylite delete shop --yes"])
@@ -205,8 +206,8 @@ def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
     if not yes:
         click.confirm(f"Delete the database {name!r} and all its data?", abort=True, err=True)
     with joined(data_dir) as session:
-        session.delete(name)
-        output.show({"deleted": name}, as_json=as_json)
+        session.delete_database(name)
+        output.print_fields({"deleted": name}, as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite undelete shop", "raylite undelete shop --as shop-old"])
@@ -230,4 +231,4 @@ def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> 
     from raylite.router.client import api
 
     with joined(data_dir):
-        reports.databases([api.undelete_database(name, new_name)], as_json=as_json)
+        reports.print_databases([api.undelete_database(name, new_name)], as_json=as_json)

@@ -130,7 +130,7 @@ def execute(
             return
         statements = read_sql(path) if path is not None else text or sql or ""
         if moment is not None:
-            execution.run_at(statements, moment)
+            execution.run_on_past_state(statements, moment)
         elif constraint is not None:
             execution.run_in_session(statements, constraint)
         else:

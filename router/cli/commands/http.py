@@ -1,4 +1,4 @@
-"""Commands about the HTTP API: `serve`, and `token create`, `list` and `revoke`."""
+"""Commands about the HTTP API: `ensure_gateways_running`, and `token create`, `list` and `revoke`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raylite.router.cli.commands.common import (
 )
 from raylite.router.cli.commands.help import Command, Group, argument
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.progress import steps
+from raylite.router.cli.printing.progress import step_spinner
 from raylite.router.client.moments import format_time_us
 
 if TYPE_CHECKING:
@@ -114,10 +114,10 @@ def serve(
     listen = Listen(host, port, region, certificate or "", private_key or "", insecure, rate)
     with joined(data_dir):
         if stop:
-            ended = background.run(gateway.stop(port, every_node=every_node))
-            output.names("ended", ended, as_json=as_json)
+            ended = background.run(gateway.stop_gateways(port, every_node=every_node))
+            output.print_names("ended", ended, as_json=as_json)
             return
-        output.names("serving", start_gateways(listen, every_node=every_node), as_json=as_json)
+        output.print_names("serving", start_gateways(listen, every_node=every_node), as_json=as_json)
 
 
 def start_gateways(listen: Listen, *, every_node: bool = False) -> list[str]:
@@ -125,8 +125,8 @@ def start_gateways(listen: Listen, *, every_node: bool = False) -> list[str]:
     from raylite.router.execution.background import background
     from raylite.router.gateway import gateway
 
-    with steps(f"Starting the HTTP API on port {listen.port}"):
-        return background.run(gateway.serve(listen, every_node=every_node))
+    with step_spinner(f"Starting the HTTP API on port {listen.port}"):
+        return background.run(gateway.ensure_gateways_running(listen, every_node=every_node))
 
 
 @click.group(
@@ -184,7 +184,9 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
 
     with joined(data_dir):
         made, text = background.run(tokens.create(name, Scope(scope), database, days))
-        output.show(_token_details(made, {made.database_id: database}) | {"token": text}, as_json=as_json)
+        output.print_fields(
+            _token_details(made, {made.database_id: database}) | {"token": text}, as_json=as_json
+        )
 
 
 @token.command(name="list", examples=["raylite token list"])
@@ -218,11 +220,11 @@ def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
 
     with joined(data_dir):
         background.run(tokens.revoke(name))
-        output.show({"revoked": name}, as_json=as_json)
+        output.print_fields({"revoked": name}, as_json=as_json)
 
 
 def _token_details(one: Token, names: Mapping[str, str]) -> dict[str, object]:
-    """Return a token's details for printing. `names` maps database ids to names, and lacks deleted databases."""
+    """Return a token's details for printing. `print_names` maps database ids to names, and lacks deleted databases."""
     return {
         "name": one.name,
         "scope": str(one.scope),

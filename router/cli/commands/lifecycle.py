@@ -23,7 +23,7 @@ from raylite.router.cli.commands.http import start_gateways
 from raylite.router.cli.files import INPUT_FILE
 from raylite.router.cli.lifecycle.settings import parse_overrides
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.wording import counted
+from raylite.router.cli.printing.wording import count_with_noun
 
 
 @click.command(
@@ -124,9 +124,9 @@ def up(
             found["http"] = start_gateways(Listen("127.0.0.1", port, ""))[0]
     if not as_json and not found["started"]:
         found["started"] = "no (raylite is already running and keeps its settings)"
-    output.show(found, as_json=as_json)
+    output.print_fields(found, as_json=as_json)
     if not as_json and "token" in found:
-        output.note(
+        output.print_note(
             "To submit Ray jobs, set RAY_ADDRESS to the dashboard URL, RAY_AUTH_MODE to `token` and RAY_AUTH_TOKEN to "
             "the token."
         )
@@ -152,8 +152,8 @@ def down(data_dir: Path | None, as_json: bool) -> None:
 
     found = cluster.down(data_dir)
     if not as_json:
-        found["ended"] = counted(len(cast("list[int]", found["ended"])), "process", "processes")
-    output.show(found, as_json=as_json)
+        found["ended"] = count_with_noun(len(cast("list[int]", found["ended"])), "process", "processes")
+    output.print_fields(found, as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite demo", "raylite demo --wan --seconds 20"])

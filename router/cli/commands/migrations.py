@@ -22,8 +22,8 @@ target_argument = argument(
 )
 parallel_option = click.option(
     "--parallel",
-    type=click.IntRange(1, limits.FAN_OUT_MAX_DATABASES),
-    default=limits.FAN_OUT_DATABASES,
+    type=click.IntRange(1, limits.MAX_FAN_OUT_CONCURRENCY),
+    default=limits.DEFAULT_FAN_OUT_CONCURRENCY,
     show_default=True,
     metavar="N",
     help="With a pattern, the number of databases to work on at the same time.",
@@ -69,8 +69,8 @@ def create(name: str, message: str, folder: Path, as_json: bool) -> None:
     """
     from raylite.router.cli.migrations import migrations as files
 
-    path = files.create(folder, message, datetime.now(UTC))
-    output.show({"database": name, "created": str(path)}, as_json=as_json)
+    path = files.create_migration_file(folder, message, datetime.now(UTC))
+    output.print_fields({"database": name, "created": str(path)}, as_json=as_json)
 
 
 @migrations.command(
@@ -92,10 +92,10 @@ def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
 
     with joined(data_dir) as session:
         if is_pattern(name):
-            report.run(name, folder, parallel, apply=False, as_json=as_json)
+            report.run_rollout_and_report(name, folder, parallel, apply=False, as_json=as_json)
             return
         names = [path.name for path in session.pending_migrations(name, folder)]
-    output.names("pending", names, as_json=as_json)
+    output.print_names("pending", names, as_json=as_json)
 
 
 @migrations.command(
@@ -125,6 +125,6 @@ def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
 
     with joined(data_dir) as session:
         if is_pattern(name):
-            report.run(name, folder, parallel, apply=True, as_json=as_json)
+            report.run_rollout_and_report(name, folder, parallel, apply=True, as_json=as_json)
         else:
-            output.names("applied", session.apply_migrations(name, folder), as_json=as_json)
+            output.print_names("applied", session.apply_migrations(name, folder), as_json=as_json)

@@ -15,7 +15,7 @@ from raylite.router.cli.commands.common import (
     pattern_argument,
 )
 from raylite.router.cli.commands.help import Command, argument
-from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP, INSIGHT_MEASURES
+from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP, QUERY_RANKING_MEASURES
 
 
 @click.command(
@@ -43,12 +43,12 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
 
     with joined(data_dir) as session:
         if name:
-            info = session.info(name)
-            reports.info(info, session.starting(info), as_json=as_json)
+            info = session.database_info(name)
+            reports.print_database_info(info, session.starting_replicas(info), as_json=as_json)
             is_well = sum(not one.problems for one in info.actors) == len(running_actors(info))
         else:
             found = session.system()
-            reports.system(found, as_json=as_json)
+            reports.print_system_status(found, as_json=as_json)
             is_well = found.is_healthy
     if not is_well:
         raise SystemExit(1)
@@ -84,10 +84,10 @@ def top(pattern: str, every: float, data_dir: Path | None) -> None:
     Each host has a row with its totals, which the pattern does not filter. Of the databases in hosts, only the busiest
     are listed.
     """
-    from raylite.router.cli.status.top import watch
+    from raylite.router.cli.status.top import run_live_view
 
     with joined(data_dir) as session:
-        watch(partial(session.sample_activity, pattern), every, pattern)
+        run_live_view(partial(session.status_with_load_sample, pattern), every, pattern)
 
 
 @click.command(cls=Command, examples=["raylite ui", "raylite ui --port 0"])
@@ -143,7 +143,7 @@ def queries(data_dir: Path | None, as_json: bool) -> None:
     from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
-        reports.queries(session.queries(), as_json=as_json)
+        reports.print_running_queries(session.running_queries(), as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite cancel 5f3a9c01"])
@@ -164,7 +164,7 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
             f"{query!r} is not a valid query id. Run `raylite queries` to see the ids."
         ) from None
     with joined(data_dir) as session:
-        reports.queries([session.cancel(number)], as_json=as_json)
+        reports.print_running_queries([session.cancel_query(number)], as_json=as_json)
 
 
 @click.command(
@@ -184,11 +184,11 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
 @database_argument
 @click.option(
     "--sort-by",
-    type=click.Choice(INSIGHT_MEASURES),
+    type=click.Choice(QUERY_RANKING_MEASURES),
     default="ms",
     show_default=True,
     metavar="MEASURE",
-    help=f"The measure to rank queries by: {', '.join(INSIGHT_MEASURES)}.",
+    help=f"The measure to rank queries by: {', '.join(QUERY_RANKING_MEASURES)}.",
 )
 @click.option(
     "--count",
@@ -209,7 +209,7 @@ def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json
     The statistics cover the queries that the primary and the replicas have run since their processes started.
     """
     from raylite.router.cli.status import reports
-    from raylite.router.cli.status.insights import insights as found_insights
+    from raylite.router.cli.status.insights import fetch_query_insights as found_insights
 
     with joined(data_dir):
-        reports.insights(found_insights(name, sort_by, count), as_json=as_json)
+        reports.print_query_insights(found_insights(name, sort_by, count), as_json=as_json)

@@ -90,14 +90,16 @@ def recover(
         if gone:
             raise click.UsageError("--gone requires the NAME of a database.")
         found = cluster.recover(data_dir, regions, cold, discarded, wan=wan, retention=retention)
-        reports.recovered(found, as_json=as_json)
+        reports.print_recovered_system(found, as_json=as_json)
         return
     if cold or retention or regions or wan or discarded:
         raise click.UsageError(
             "--cold, --retention, --regions, --wan and --discard-followers cannot be used with the NAME of a database."
         )
     with joined(data_dir) as session:
-        reports.rebuilt(session.recover(name, gone.split(",") if gone else ()), as_json=as_json)
+        reports.print_rebuilt_database(
+            session.recover_database(name, gone.split(",") if gone else ()), as_json=as_json
+        )
 
 
 @click.command(
@@ -169,7 +171,7 @@ def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: 
     from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
-        reports.replaced(session.replace_follower(follower, other), as_json=as_json)
+        reports.print_replaced_followers(session.replace_follower(follower, other), as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite rebalance"])
@@ -188,7 +190,7 @@ def rebalance(data_dir: Path | None, as_json: bool) -> None:
     from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
-        reports.replaced(session.rebalance(), as_json=as_json)
+        reports.print_replaced_followers(session.rebalance_followers(), as_json=as_json)
 
 
 @click.command(
@@ -224,16 +226,16 @@ def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json:
     continues in the background, and you can repeat the command. See docs/operations/draining.md.
     """
     from raylite.router.admin.draining import drain_node, undrain_node
-    from raylite.router.cli.printing.progress import steps
+    from raylite.router.cli.printing.progress import step_spinner
 
     with joined(data_dir):
         if undo:
             undrain_node(node)
-            output.show({"node": node, "state": "available"}, as_json=as_json)
+            output.print_fields({"node": node, "state": "available"}, as_json=as_json)
             return
-        with steps(f"Node {node}") as step:
+        with step_spinner(f"Node {node}") as step:
             status = drain_node(node, timeout=timeout, progress=lambda now: step(now.summary))
         facts: dict[str, object] = {"node": status.node, "state": "drained" if status.done else "draining"}
         if as_json or not status.done:
             facts |= {"actors": status.actors, "databases": status.databases, "problem": status.problem}
-        output.show(facts, as_json=as_json)
+        output.print_fields(facts, as_json=as_json)

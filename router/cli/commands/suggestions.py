@@ -29,7 +29,7 @@ def suggest_name_on_error() -> Generator[None]:
 
 def _similar_name(name: str) -> str:
     with suppress(Error, TimeoutError):
-        page = background.run(api.database_page("", "", _MAX_COMPARED_NAMES), limits.STATUS_SECONDS)
+        page = background.run(api.database_page("", "", _MAX_COMPARED_NAMES), limits.STATUS_TIMEOUT_SECONDS)
         names = {entry.name.lower(): entry.name for entry in page.entries if entry.name != name}
         for match in get_close_matches(name.lower(), names, n=1, cutoff=0.7):
             return names[match]

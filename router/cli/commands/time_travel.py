@@ -71,7 +71,7 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
     """
     output.print_parsed_time(timestamp)
     with joined(data_dir) as session:
-        output.show(session.time_travel_info(name, timestamp), as_json=as_json)
+        output.print_fields(session.time_travel_info(name, timestamp), as_json=as_json)
 
 
 @time_travel.command(
@@ -101,7 +101,7 @@ def time_travel_restore(
         raise click.UsageError("Give --timestamp or --bookmark to choose the state to restore.")
     with joined(data_dir) as session:
         found = session.restore(name, moment)
-        output.show({"bookmark": found.bookmark, "undo": found.undo}, as_json=as_json)
+        output.print_fields({"bookmark": found.bookmark, "undo": found.undo}, as_json=as_json)
 
 
 @click.command(
@@ -133,7 +133,7 @@ def fork(
     with joined(data_dir) as session:
         found = session.fork(name, new, moment)
         # The primary has answered a query, but the replicas of a new database may still be starting.
-        reports.info(found, running_actors(found)[1:], as_json=as_json)
+        reports.print_database_info(found, running_actors(found)[1:], as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite verify shop"])
@@ -150,8 +150,8 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     is corrupt.
     """
     with joined(data_dir) as session:
-        found = session.verify(name)
-        output.show(msgspec.structs.asdict(found), as_json=as_json)
+        found = session.verify_database(name)
+        output.print_fields(msgspec.structs.asdict(found), as_json=as_json)
     sys.exit(EXIT_FAILED if found.problems else 0)
 
 
@@ -177,7 +177,7 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
     from raylite.router.cli.lifecycle.backup import back_up
 
     with joined(data_dir) as session:
-        if not Path(place).exists() and session.exists(place):
+        if not Path(place).exists() and session.database_exists(place):
             raise click.UsageError(
                 f"{place!r} is a database, but LOCATION is where to store the backup of all databases. "
                 f"Use `raylite export {place}` for one database, or ./{place} for a folder of that name."
@@ -216,7 +216,9 @@ def restore(
     from raylite.router.cli.lifecycle.backup import restore as restored
     from raylite.router.cli.status import reports
 
-    reports.recovered(restored(place, data_dir, regions, cold, wan=wan, retention=retention), as_json=as_json)
+    reports.print_recovered_system(
+        restored(place, data_dir, regions, cold, wan=wan, retention=retention), as_json=as_json
+    )
 
 
 def _timestamp_or_bookmark(timestamp: str | None, bookmark: str | None) -> str | None:

@@ -21,7 +21,7 @@ from raylite.router.cli.commands.common import (
     timeout_option,
 )
 from raylite.router.cli.commands.help import Command
-from raylite.router.cli.files import INPUT_FILE, OUTPUT
+from raylite.router.cli.files import INPUT_FILE, OUTPUT_FILE
 from raylite.router.cli.printing import output
 from raylite.router.features.files.tables.formats import EXPORT_FORMATS, Format
 
@@ -44,7 +44,7 @@ _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
     "--output",
     "path",
     required=True,
-    type=OUTPUT,
+    type=OUTPUT_FILE,
     help="The file to write, or - for standard output. The path may be a pipe or a symbolic link. "
     "When writing to a pipe, raylite first saves a temporary copy in $TMPDIR, so that directory needs free space.",
 )
@@ -110,7 +110,7 @@ def export(
     refused. Any other file name produces SQL.
     """
     from raylite.router.cli.printing.progress import transfer_progress
-    from raylite.router.features.files.transfer.pipes import descriptor_of
+    from raylite.router.features.files.transfer.pipes import file_descriptor_for_path
 
     with joined(data_dir) as session:
         database = session.connect(name, create=False, region=region)
@@ -125,8 +125,8 @@ def export(
                 progress=progress,
             )
     # The summary must not end up in the exported data.
-    with redirect_stdout(sys.stderr if descriptor_of(path) == 1 else sys.stdout):
-        output.show(msgspec.structs.asdict(found), as_json=as_json)
+    with redirect_stdout(sys.stderr if file_descriptor_for_path(path) == 1 else sys.stdout):
+        output.print_fields(msgspec.structs.asdict(found), as_json=as_json)
 
 
 def _parse_column_types(
@@ -259,7 +259,7 @@ def import_(
         if table is None:
             with transfer_progress(f"Importing into {name}") as progress:
                 imported = database.import_file(path, progress=progress, timeout=timeout)
-            output.show(msgspec.structs.asdict(imported), as_json=as_json)
+            output.print_fields(msgspec.structs.asdict(imported), as_json=as_json)
             return
         with transfer_progress(f"Loading {table}") as progress:
             loaded = database.load(
@@ -279,11 +279,11 @@ def import_(
                 timeout=timeout,
             )
         for note in loaded.notes:
-            output.note(note)
+            output.print_note(note)
         facts = msgspec.structs.asdict(loaded)
         if not as_json:
             del facts["notes"]
             facts["columns"] = [
                 f"{column} {declared}".rstrip() for column, declared in loaded.columns.items()
             ]
-        output.show(facts, as_json=as_json)
+        output.print_fields(facts, as_json=as_json)

@@ -14,9 +14,9 @@ import msgspec
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Invalid, NotAllowed
 from raylite.policies.sql.splitting import statements as split
-from raylite.policies.sql.tokens import first_word, main_keyword
+from raylite.policies.sql.tokens import first_word, statement_keyword
 from raylite.router.cli.execute.result_printer import ResultPrinter
-from raylite.router.cli.printing.progress import steps, transfer_progress
+from raylite.router.cli.printing.progress import step_spinner, transfer_progress
 from raylite.router.cli.session import CliSession
 from raylite.router.client import api
 from raylite.router.client.database import run_file
@@ -26,10 +26,15 @@ from raylite.router.execution.results import results_of
 from raylite.router.features.files.transfer.input_files import read_sql
 from raylite.router.features.files.transfer.pipes import is_stream
 
-_QUERY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
+_READ_ONLY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
 _COMMIT_KEYWORDS: Final = frozenset({"COMMIT", "END"})
-_TRANSACTION_CONTROL: Final = _COMMIT_KEYWORDS | {"BEGIN", "ROLLBACK", "SAVEPOINT", "RELEASE"}
-_EMPTY_DATABASE_ERRORS: Final = ("no such table", "syntax error", "incomplete input", "unrecognized token")
+_TRANSACTION_CONTROL_KEYWORDS: Final = _COMMIT_KEYWORDS | {"BEGIN", "ROLLBACK", "SAVEPOINT", "RELEASE"}
+_ERRORS_THAT_PREVENT_CREATION: Final = (
+    "no such table",
+    "syntax error",
+    "incomplete input",
+    "unrecognized token",
+)
 
 
 class ExecuteCommand(msgspec.Struct, frozen=True):
@@ -49,23 +54,23 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         is_transaction = len(words) >= 2 and words[0] == "BEGIN" and words[-1] in _COMMIT_KEYWORDS
         if is_transaction:
             statements, words = statements[1:-1], words[1:-1]
-        if control := next((word for word in words if word in _TRANSACTION_CONTROL), ""):
+        if control := next((word for word in words if word in _TRANSACTION_CONTROL_KEYWORDS), ""):
             raise NotAllowed(
                 f"this use of {control}",
                 "BEGIN must be the first statement and COMMIT the last. For other transactions, use `raylite shell`.",
             )
         database = self._connect(statements)
-        if not is_transaction and (len(statements) == 1 or _are_queries(statements)):
+        if not is_transaction and (len(statements) == 1 or _are_all_reads(statements)):
             for one in statements:
                 self._run_statement(database.prepare(one))
         elif statements:
-            with steps(f"Running SQL on {self.name}"):
+            with step_spinner(f"Running SQL on {self.name}"):
                 if is_transaction:
                     results = database.batch(map(database.prepare, statements), timeout=self.timeout)
                 else:
                     results = database.exec(sql, timeout=self.timeout)
             for result in results:
-                self.printer.add(result)
+                self.printer.add_result(result)
         self.printer.finish()
 
     def run_file(self, path: Path) -> None:
@@ -75,18 +80,21 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         """
         sql = _read_small_sql_file(path)
         statements = list(split(sql))
-        if _are_queries(statements):
+        if _are_all_reads(statements):
             self.run_sql(sql)
             return
         self._connect(statements)
         database = background.run(api.connect_async(self.name, region=self.region))
-        seconds = api.settings().config.max_query_seconds + limits.THREAD_GRACE_SECONDS
+        seconds = api.settings().config.max_query_seconds + limits.BLOCKING_CALL_GRACE_SECONDS
         with transfer_progress(f"Running SQL on {self.name}") as progress:
             work = run_file(database, path, progress=progress, timeout=self.timeout)
             asked, imported = background.run(work, seconds)
         for result in results_of(asked.answer, asked.round_trip_ms, asked.attempts):
-            self.printer.add(result)
-        self.printer.statements, self.printer.changes = imported.statements, imported.changes
+            self.printer.add_result(result)
+        self.printer.statement_count, self.printer.changed_row_count = (
+            imported.statement_count,
+            imported.changes,
+        )
         self.printer.finish()
 
     def run_in_session(self, sql: str, constraint: str) -> None:
@@ -95,18 +103,18 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         self._run_statement(session.prepare(sql))
         self.printer.finish(session.bookmark)
 
-    def run_at(self, sql: str, moment: str) -> None:
+    def run_on_past_state(self, sql: str, moment: str) -> None:
         """Run one statement on an earlier state of the database."""
-        with steps(f"Finding an earlier state of {self.name}"):
+        with step_spinner(f"Finding an earlier state of {self.name}"):
             past = api.connect(self.name, region=self.region).at(moment)
         self._run_statement(past.prepare(sql))
         self.printer.finish(past.bookmark)
 
     def _run_statement(self, statement: Statement) -> None:
-        with steps(f"Running SQL on {self.name}"):
-            start = statement.run if self.printer.mode is None else statement.stream
+        with step_spinner(f"Running SQL on {self.name}"):
+            start = statement.run if self.printer.output_mode is None else statement.stream
             result = start(timeout=self.timeout)
-        self.printer.add(result)
+        self.printer.add_result(result)
 
     def _connect(self, statements: Sequence[str]) -> Database:
         """Connect to the database. Create it if allowed, unless the first statement would fail in an empty database."""
@@ -121,8 +129,8 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
             raise
 
 
-def _are_queries(statements: Sequence[str]) -> bool:
-    return bool(statements) and all(main_keyword(one) in _QUERY_KEYWORDS for one in statements)
+def _are_all_reads(statements: Sequence[str]) -> bool:
+    return bool(statements) and all(statement_keyword(one) in _READ_ONLY_KEYWORDS for one in statements)
 
 
 def _read_small_sql_file(path: Path) -> str:
@@ -148,6 +156,6 @@ def _failure_in_empty_database(statements: Sequence[str]) -> str:
             connection.execute(first)
         except apsw.SQLError as error:
             # Other errors, such as an unknown function, can be due to what raylite adds to SQLite.
-            if any(text in str(error) for text in _EMPTY_DATABASE_ERRORS):
+            if any(text in str(error) for text in _ERRORS_THAT_PREVENT_CREATION):
                 return str(error)
     return ""

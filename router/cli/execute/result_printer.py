@@ -8,9 +8,9 @@ import msgspec
 
 from raylite.policies.query import Value
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.progress import console, problems
+from raylite.router.cli.printing.progress import console, stderr_console
 from raylite.router.cli.printing.rendering import json_value, render
-from raylite.router.cli.printing.wording import counted
+from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.execution.cursors import RowStream
 from raylite.router.execution.results import Meta, Result
 
@@ -19,43 +19,50 @@ class ResultPrinter:
     """Prints the result of each statement, and then a summary.
 
     Attributes:
-        mode: A mode of the renderer, or None for the JSON document, which needs whole results.
-        statements: The number of statements that ran.
-        changes: The number of rows that the statements changed.
+        output_mode: A mode of the renderer, or None for the JSON document, which needs whole results.
+        statement_count: The number of statements that ran.
+        changed_row_count: The number of rows that the statements changed.
     """
 
     def __init__(self, mode: str | None, *, headers: bool) -> None:
-        self.mode, self._shows_headers = mode, headers
-        self.statements = self.changes = 0
-        self._last: Meta | None = None
-        self._documents: list[dict[str, object]] = []
+        self.output_mode, self._shows_headers = mode, headers
+        self.statement_count = self.changed_row_count = 0
+        self._last_statement_meta: Meta | None = None
+        self._json_results: list[dict[str, object]] = []
 
-    def add(self, result: Result | RowStream) -> None:
+    def add_result(self, result: Result | RowStream) -> None:
         """Print a statement's rows, or keep them for the JSON document. A stream is closed afterwards."""
-        self.statements += 1
-        self.changes += result.meta.changes
-        self._last = result.meta
+        self.statement_count += 1
+        self.changed_row_count += result.meta.changes
+        self._last_statement_meta = result.meta
         if isinstance(result, RowStream):
-            assert self.mode is not None, "the JSON document needs whole results"
+            assert self.output_mode is not None, "the JSON document needs whole results"
             with result:
-                render(result.columns, result.rows(), console.file, self.mode, headers=self._shows_headers)
-        elif self.mode is None:
-            self._documents.append(_result_as_json(result))
+                render(
+                    result.columns, result.rows(), console.file, self.output_mode, headers=self._shows_headers
+                )
+        elif self.output_mode is None:
+            self._json_results.append(_result_as_json(result))
         else:
-            render(result.columns, result.rows, console.file, self.mode, headers=self._shows_headers)
+            render(result.columns, result.rows, console.file, self.output_mode, headers=self._shows_headers)
 
     def finish(self, bookmark: str = "") -> None:
         """Print the collected JSON results, or else a summary line.
 
         Either includes the session's bookmark, if given.
         """
-        if self.mode is None:
-            output.print_json([one | ({"bookmark": bookmark} if bookmark else {}) for one in self._documents])
+        if self.output_mode is None:
+            output.print_json(
+                [one | ({"bookmark": bookmark} if bookmark else {}) for one in self._json_results]
+            )
             return
         # In the other modes, standard output is data for a program.
-        target = console if self.mode == "table" and self._shows_headers else problems
-        if (meta := self._last) is not None:
-            done = f"{counted(self.statements, 'statement')}, {counted(self.changes, 'row')} changed"
+        target = console if self.output_mode == "table" and self._shows_headers else stderr_console
+        if (meta := self._last_statement_meta) is not None:
+            done = (
+                f"{count_with_noun(self.statement_count, 'statement')}, "
+                f"{count_with_noun(self.changed_row_count, 'row')} changed"
+            )
             target.print(f"{done}, served by {meta.served_by} ({meta.served_by_region})")
         if bookmark:
             target.print(f"bookmark: {bookmark}", soft_wrap=True)
@@ -79,7 +86,7 @@ def _result_as_json(result: Result) -> dict[str, object]:
             "columns": result.columns,
             "rows": [[*map(_preserve_infinity, row)] for row in result.rows],
         }
-        output.note(
+        output.print_note(
             'Warning: some columns share a name, so "results" holds only the last of them. '
             'Use "columns" and "rows" to get every column.'
         )

@@ -13,20 +13,20 @@ import msgspec
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cold import marker, names
-from raylite.actors.cold.backup import VerifiedBackup, copy_store, verify_backup
+from raylite.actors.cold.backup import BackupVerification, copy_store, verify_backup
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.store import Store
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform.paths import data_directory
 from raylite.actors.ports.listing import list_databases
-from raylite.actors.ports.rpc import ActorCall, remote
+from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
 from raylite.actors.primary.primary import Primary
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, NotAllowed
-from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, checked_retention
+from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, checked_retention
 from raylite.router.cli.lifecycle import cluster
 from raylite.router.cli.printing.progress import transfer_progress
 from raylite.router.client import api
@@ -34,7 +34,7 @@ from raylite.router.client.moments import format_time_us
 from raylite.router.execution.background import background
 from raylite.router.features.files.transfer.common import Step
 
-_UPLOAD_SECONDS = 5 * limits.COLD_FLUSH_SECONDS
+_UPLOAD_TIMEOUT_SECONDS = 5 * limits.COLD_FLUSH_TIMEOUT_SECONDS
 """The total time that a backup waits for all running databases to upload their writes to cold storage.
 
 Without a total limit, the timeouts of the databases could add up.
@@ -66,12 +66,12 @@ def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
             "To enable cold storage, run `raylite down`, then `raylite up --cold` with a folder or URL.",
         )
     source, target = open_store(settings.cold), _open_backup_store(place, settings.cold)
-    marker.check(source, settings.system_id)
+    marker.check_store_owner(source, settings.system_id)
     with transfer_progress("Backing up") as report_progress:
         report_progress(Step("uploading the latest writes", 0, 0))
         entries = background.run(list_databases(ray_calls.call))
-        registry_id = marker.read(source).registry_id
-        upload_problems = background.run(upload(ray_calls.call, entries, registry_id))
+        registry_id = marker.read_store_owner(source).registry_id
+        upload_problems = background.run(flush_to_cold_storage(ray_calls.call, entries, registry_id))
         copy_store(source, target, lambda done, size: report_progress(Step("copying objects", done, size)))
         found: list[BackupResult] = []
         with tempfile.TemporaryDirectory(prefix="backup-", dir=data_directory(data_dir)) as folder:
@@ -81,10 +81,10 @@ def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
             ]:
                 report_progress(Step(f"verifying {name}", len(found), len(entries) + 1))
                 is_new = one not in upload_problems and not any(
-                    at.list(names.folder(one)) for at in (source, target)
+                    at.list(names.archive_folder(one)) for at in (source, target)
                 )
                 proven = (
-                    VerifiedBackup(one)
+                    BackupVerification(one)
                     if is_new
                     else verify_backup(target, one, Path(folder), READER_EXTENSIONS)
                 )
@@ -93,7 +93,7 @@ def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
 
 
 def _open_backup_store(place: str, cold: str) -> Store:
-    address = cold_location.absolute(place)
+    address = cold_location.absolute_cold_storage_address(place)
     if address == cold:
         raise NotAllowed(
             f"Using {address} as both the backup and cold storage",
@@ -102,14 +102,16 @@ def _open_backup_store(place: str, cold: str) -> Store:
     return open_store(address)
 
 
-async def upload(call: ActorCall, entries: Sequence[DatabaseEntry], registry_id: str) -> dict[str, str]:
+async def flush_to_cold_storage(
+    call: ActorCall, entries: Sequence[DatabaseEntry], registry_id: str
+) -> dict[str, str]:
     """Upload the committed writes of the running databases and the catalogue to cold storage.
 
     Return a message for each upload that failed, by database id.
     """
-    seconds = 2 * limits.COLD_FLUSH_SECONDS
-    awake = [one for one in entries if not one.asleep]
-    failures = {one.database_id: f"no response within {_UPLOAD_SECONDS:g} s" for one in awake}
+    seconds = 2 * limits.COLD_FLUSH_TIMEOUT_SECONDS
+    awake = [one for one in entries if not one.is_hibernating]
+    failures = {one.database_id: f"no response within {_UPLOAD_TIMEOUT_SECONDS:g} s" for one in awake}
 
     async def flush(primary: Primary, database_id: str) -> None:
         try:
@@ -120,20 +122,20 @@ async def upload(call: ActorCall, entries: Sequence[DatabaseEntry], registry_id:
             failures.pop(database_id, None)
 
     with suppress(TimeoutError):
-        async with asyncio.timeout(_UPLOAD_SECONDS):
+        async with asyncio.timeout(_UPLOAD_TIMEOUT_SECONDS):
             await for_each_primary(call, awake, lambda primary, one: flush(primary, one.database_id), seconds)
     if failures:  # a database that has hibernated meanwhile has uploaded its writes
         with suppress(Error):
             still_awake = {one.database_id for one in await list_databases(call, awake=True)}
             failures = {one: reason for one, reason in failures.items() if one in still_awake}
-    await flush(remote(Primary, call, REGISTRY, seconds), registry_id)
+    await flush(make_actor_proxy(Primary, call, REGISTRY_ACTOR_NAME, seconds), registry_id)
     return {one: f"the latest writes may be missing from the backup: {why}" for one, why in failures.items()}
 
 
-def _backup_result(name: str, one: VerifiedBackup, upload_problems: str) -> BackupResult:
+def _backup_result(name: str, one: BackupVerification, upload_problems: str) -> BackupResult:
     problem = "; ".join([*one.problems, *([upload_problems] if upload_problems else [])])
-    time = format_time_us(one.time_us) if one.time_us else ""
-    return BackupResult(name, one.bookmark, time, round(one.bytes / 1e6, 1), problem)
+    time = format_time_us(one.newest_entry_time_us) if one.newest_entry_time_us else ""
+    return BackupResult(name, one.bookmark, time, round(one.database_bytes / 1e6, 1), problem)
 
 
 def restore(
@@ -143,17 +145,19 @@ def restore(
     checked_retention(retention)  # validate before the long copy
     path = data_directory(data_dir)
     for store in (cold, place):
-        data_format.check(path, store)
+        data_format.check_stored_formats(path, store)
     if cluster.running(path) is not None:
         raise NotAllowed(
             f"Restoring into the data directory of a running system ({path})",
             "Use --data to give an empty directory.",
         )
     directory = DataDirectory(path)
-    own, held = cold_location.choose_address(directory, cold), directory.read_contents()
-    if held.record is None and not held.journals:  # otherwise `recover` resumes, or reports why it cannot
+    own, held = cold_location.choose_cold_storage_address(directory, cold), directory.read_contents()
+    if (
+        held.system_record is None and not held.journals
+    ):  # otherwise `recover` resumes, or reports why it cannot
         source = _open_backup_store(place, own)
-        marker.read(source)
+        marker.read_store_owner(source)
         with transfer_progress("Restoring the backup") as report_progress:
             copy_store(
                 source,

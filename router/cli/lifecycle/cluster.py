@@ -23,7 +23,7 @@ import msgspec
 
 from raylite.actors.cluster import cold_check, final_upload, nodes, processes, ray_node, ray_private, system
 from raylite.actors.cluster.final_upload import UploadOutcome, UploadReport
-from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile
+from raylite.actors.cluster.system import OBJECT_STORE_BYTES, RAY_NODE_ENVIRONMENT_VARIABLES, ClusterFile
 from raylite.actors.platform.machine import socket_temp_directory
 from raylite.actors.platform.paths import data_directory
 from raylite.actors.startup import cold_location, data_format
@@ -31,16 +31,16 @@ from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.config import check_running_config, checked_config
 from raylite.policies.errors import Error, NotAllowed, Unreachable
-from raylite.policies.rebuilt import RebuiltDatabase, Recovery
-from raylite.policies.regions import DEFAULT, Regions, parse
+from raylite.policies.rebuilt import RebuiltDatabase, RecoveryReport
+from raylite.policies.regions import DEFAULT_REGIONS, Regions, parse_regions
 from raylite.policies.system import Settings, checked_hibernate_seconds, checked_retention
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.escaping import escape
-from raylite.router.cli.printing.progress import steps
+from raylite.router.cli.printing.progress import step_spinner
 from raylite.router.client.moments import format_time_us
 
 T = TypeVar("T")
-Start = Callable[[DataDirectory, tuple[str, ...], Regions], T]
+SystemStartFunction = Callable[[DataDirectory, tuple[str, ...], Regions], T]
 """A function that starts a system in the joined Ray cluster, given its data directory and virtual regions."""
 
 
@@ -59,7 +59,7 @@ class RecoveredDatabase(msgspec.Struct, frozen=True):
     problem: str
 
     @classmethod
-    def of(cls, one: RebuiltDatabase) -> RecoveredDatabase:
+    def from_rebuilt_database(cls, one: RebuiltDatabase) -> RecoveredDatabase:
         """Convert the registry's record of a rebuilt database."""
         how = one.rebuilt
         time = format_time_us(how.time_us) if how.time_us else ""
@@ -85,23 +85,24 @@ class _StartOptions(msgspec.Struct, frozen=True):
     """The options of `raylite up`. An omitted option is empty, zero or None."""
 
     regions: str
-    cold: str
+    cold_storage_location: str
     hibernate_seconds: float | None
     retention_seconds: float
-    wan: bool
-    overrides: Mapping[str, float | str] | None
+    simulates_wan_latency: bool
+    setting_overrides: Mapping[str, float | str] | None
 
-    def check(self, running: Settings) -> None:
+    def check_matches_running_system(self, running: Settings) -> None:
         """Raise `NotAllowed` if an option of `raylite up` differs from the running system, which would ignore it."""
-        check_running_config(self.overrides, running.config)
+        check_running_config(self.setting_overrides, running.config)
         differs = {
-            "--regions": self.regions and parse(self.regions)[0] != running.virtual,
-            "--cold": self.cold
-            and cold_location.absolute(self.cold) != (running.cold or cold_location.COLD_OFF),
+            "--regions": self.regions and parse_regions(self.regions)[0] != running.virtual,
+            "--cold": self.cold_storage_location
+            and cold_location.absolute_cold_storage_address(self.cold_storage_location)
+            != (running.cold or cold_location.COLD_STORAGE_OFF),
             "--hibernate": self.hibernate_seconds is not None
             and self.hibernate_seconds != running.hibernate_seconds,
             "--retention": self.retention_seconds and self.retention_seconds != running.retention_seconds,
-            "--wan": self.wan and not running.wan,
+            "--wan": self.simulates_wan_latency and not running.wan,
         }
         if changed := [option for option, is_different in differs.items() if is_different]:
             raise NotAllowed(
@@ -125,10 +126,10 @@ def up(
     kept = checked_retention(retention)
     options = _StartOptions(regions, cold, hibernate, kept, wan, overrides)
     path = data_directory(data_dir)
-    data_format.check(path, cold_location.absolute(cold))
+    data_format.check_stored_formats(path, cold_location.absolute_cold_storage_address(cold))
     recorded = running(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
-        _report_cold_access(_check_running(recorded, options), cold)
+        _report_cold_storage_problems(_check_running_cluster(recorded, options), cold)
         return _cluster_details(path, recorded, started=False)
     if "RAY_ADDRESS" not in os.environ:  # fail before a head node is started
         checked_config(overrides, DataDirectory(path).read_config())
@@ -136,10 +137,10 @@ def up(
     def start(
         directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions
     ) -> tuple[bool, list[str]]:
-        settings = system.running_settings()  # None if that cluster was restarted
+        settings = system.running_system_settings()  # None if that cluster was restarted
         is_new = settings is None
         if settings is not None:
-            options.check(settings)
+            options.check_matches_running_system(settings)
         else:
             settings = system.start_system(
                 directory,
@@ -153,14 +154,14 @@ def up(
                 take_autoscaled=True,
             )
         # A head node that this command started shares its environment, so only other clusters need the check.
-        return is_new, cold_check.problems(settings) if "RAY_ADDRESS" in os.environ else []
+        return is_new, cold_check.find_cold_storage_problems(settings) if "RAY_ADDRESS" in os.environ else []
 
     _, (is_new, problems) = _start_cluster(path, regions, "Starting raylite", start)
-    _report_cold_access(problems, cold)
+    _report_cold_storage_problems(problems, cold)
     return _cluster_details(path, system.read_cluster_file(path), started=is_new)
 
 
-def _report_cold_access(problems: list[str], given: str) -> None:
+def _report_cold_storage_problems(problems: list[str], given: str) -> None:
     """Fail if nodes cannot use the cold storage that `--cold` named. Without the option, only print a warning."""
     if not problems:
         return
@@ -170,23 +171,23 @@ def _report_cold_access(problems: list[str], given: str) -> None:
     )
     if given:
         raise Error(text)
-    output.note(escape(f"Warning: {text}"))
+    output.print_note(escape(f"Warning: {text}"))
 
 
-def _check_running(cluster: ClusterFile, options: _StartOptions) -> list[str]:
+def _check_running_cluster(cluster: ClusterFile, options: _StartOptions) -> list[str]:
     """Check a running cluster, and describe the nodes that cannot use the cold storage that `--cold` named.
 
     Raises `UnsupportedVersion` if the cluster has another version, and `NotAllowed` if it has other settings.
     """
     try:
         system.join(cluster)
-        settings = system.running_settings()
+        settings = system.running_system_settings()
         if settings is not None:
-            options.check(settings)
-            return cold_check.problems(settings) if options.cold else []
+            options.check_matches_running_system(settings)
+            return cold_check.find_cold_storage_problems(settings) if options.cold_storage_location else []
     finally:
-        system.leave()
-    if options.overrides:
+        system.disconnect_from_ray()
+    if options.setting_overrides:
         raise NotAllowed(
             "changing settings while the Ray cluster is running",
             "Run `raylite down`, then repeat the command.",
@@ -214,8 +215,8 @@ def recover(
 
     def start(
         directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions
-    ) -> tuple[Recovery, list[str]]:
-        settings = system.running_settings() or system.recover_system(
+    ) -> tuple[RecoveryReport, list[str]]:
+        settings = system.running_system_settings() or system.recover_system(
             directory,
             virtual,
             region_locations,
@@ -224,9 +225,9 @@ def recover(
             discarded=discarded,
             retention_seconds=kept,
         )
-        return system.recovered(settings)
+        return system.fetch_recovery_report(settings)
 
-    data_format.check(path, cold_location.absolute(cold))
+    data_format.check_stored_formats(path, cold_location.absolute_cold_storage_address(cold))
     recorded = running(path)
     if recorded is None:
         address, (found, unnamed) = _start_cluster(path, regions, "Recovering from cold storage", start)
@@ -242,7 +243,7 @@ def recover(
             "To rebuild all databases from cold storage, stop the system and use an empty data directory.",
         )
     return RecoveredSystem(
-        address, str(path), [RecoveredDatabase.of(one) for one in found.databases], unnamed
+        address, str(path), [RecoveredDatabase.from_rebuilt_database(one) for one in found.databases], unnamed
     )
 
 
@@ -257,7 +258,7 @@ def down(data_dir: Path | None) -> dict[str, object]:
     """
     path = data_directory(data_dir)
     recorded = system.read_cluster_file(path)
-    with steps("Stopping raylite") as step, ExitStack() as cleanup:
+    with step_spinner("Stopping raylite") as step, ExitStack() as cleanup:
         if recorded is not None and not recorded.pids:
             directory = DataDirectory(path)
             directory.lock()
@@ -267,8 +268,8 @@ def down(data_dir: Path | None) -> dict[str, object]:
         ended: list[int] = []
         if recorded is not None and (recorded.pids or not recorded.is_joinable):
             step("stopping the Ray head node and its processes")
-            ended = _stop_and_forget(path, recorded)
-    if report.outcome is UploadOutcome.OTHER_VERSION and ended:  # the usual first step of an upgrade
+            ended = _stop_head_and_remove_cluster_file(path, recorded)
+    if report.outcome is UploadOutcome.VERSION_MISMATCH and ended:  # the usual first step of an upgrade
         print(f"Warning: {report}", file=sys.stderr)
     elif report.reason:
         raise Error(f"{'raylite was stopped' if ended else 'Nothing was stopped'}. {report}")
@@ -283,31 +284,31 @@ def _upload_before_stop(recorded: ClusterFile | None) -> UploadReport:
     if recorded is not None and not recorded.starting and recorded.live_processes():
         if not recorded.is_joinable:
             return UploadReport(UploadOutcome.FAILED, f"Ray does not respond at {recorded.address}")
-        return final_upload.run(recorded, closing=True)
+        return final_upload.upload_in_subprocess(recorded, closing=True)
     address = os.environ.get("RAY_ADDRESS")
     if address and address != "local":  # "local" would start a new cluster
-        return final_upload.run(ClusterFile(address, "", ()), closing=False)
+        return final_upload.upload_in_subprocess(ClusterFile(address, "", ()), closing=False)
     if recorded is not None and not recorded.pids and recorded.is_joinable:
-        return final_upload.run(recorded, closing=False)
-    return UploadReport(UploadOutcome.NOT_RUNNING)
+        return final_upload.upload_in_subprocess(recorded, closing=False)
+    return UploadReport(UploadOutcome.SYSTEM_NOT_RUNNING)
 
 
 def running(path: Path) -> system.ClusterFile | None:
     """Return the running Ray cluster that the data directory records, or None. Create the directory if necessary."""
-    DataDirectory(path).make()
+    DataDirectory(path).ensure_exists()
     recorded = system.read_cluster_file(path)
     return recorded if recorded is not None and recorded.is_joinable else None
 
 
-def _start_cluster(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str, T]:
+def _start_cluster(path: Path, regions: str, what: str, start: SystemStartFunction[T]) -> tuple[str, T]:
     """Start a head node, or join the cluster at RAY_ADDRESS, and start raylite's actors in it.
 
     Return the cluster's address and the result of `start`. A head node that this function started is stopped after an
     error. If that does not happen, the next start stops its remaining processes.
     """
     existing = os.environ.get("RAY_ADDRESS")
-    names, region_locations = parse(regions.split(",") if regions else DEFAULT)
-    with _print_warnings_after(), steps(what) as step, ExitStack() as undo:
+    names, region_locations = parse_regions(regions.split(",") if regions else DEFAULT_REGIONS)
+    with _deferred_warnings(), step_spinner(what) as step, ExitStack() as undo:
 
         def enter() -> ClusterFile:
             _stop_leftover_processes(path)
@@ -317,7 +318,7 @@ def _start_cluster(path: Path, regions: str, what: str, start: Start[T]) -> tupl
             step("starting a Ray head node")
             DataDirectory(path).wait_for_journal_locks()  # a cluster that holds them keeps its cluster.json
             found = start_head(path)
-            undo.callback(_stop_and_forget, path, found)
+            undo.callback(_stop_head_and_remove_cluster_file, path, found)
             system.write_cluster_file(path, msgspec.structs.replace(found, starting=True))
             return found
 
@@ -325,7 +326,7 @@ def _start_cluster(path: Path, regions: str, what: str, start: Start[T]) -> tupl
             step("starting the followers, the registry and the routing actor")
             if existing is None:
                 return start(directory, names, region_locations)
-            with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_SECONDS):
+            with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_WAIT_SECONDS):
                 return start(directory, names if regions else (), region_locations)
 
         done = _run_in_cluster(path, enter, work)
@@ -334,14 +335,14 @@ def _start_cluster(path: Path, regions: str, what: str, start: Start[T]) -> tupl
 
 
 @contextmanager
-def _print_warnings_after() -> Iterator[None]:
+def _deferred_warnings() -> Iterator[None]:
     """Collect the Python warnings of a `with` block, and print them at its end without source locations."""
     with warnings.catch_warnings(record=True) as caught:
         try:
             yield
         finally:
             for one in caught:
-                output.note(escape(f"Warning: {one.message}"))
+                output.print_note(escape(f"Warning: {one.message}"))
 
 
 def _stop_leftover_processes(path: Path) -> None:
@@ -354,9 +355,9 @@ def _stop_leftover_processes(path: Path) -> None:
     stop_head(recorded)
 
 
-def _stop_and_forget(path: Path, cluster: ClusterFile) -> list[int]:
+def _stop_head_and_remove_cluster_file(path: Path, cluster: ClusterFile) -> list[int]:
     ended = stop_head(cluster)
-    system.forget_cluster_file(path, cluster)
+    system.remove_cluster_file(path, cluster)
     return ended
 
 
@@ -376,18 +377,18 @@ def _run_in_cluster(
         address = nodes.address()
         system.write_cluster_file(path, msgspec.structs.replace(found, address=address))
     finally:
-        system.leave()
+        system.disconnect_from_ray()
         directory.unlock()
     return address, done
 
 
-TEMP_PREFIX = "raylite-"
-STOP_SECONDS = 15.0
-POLL_SECONDS = 0.1
-_PORTS = range(20_000, 32_768)
+RAY_TEMP_DIR_PREFIX = "raylite-"
+PROCESS_STOP_TIMEOUT_SECONDS = 15.0
+PROCESS_POLL_SECONDS = 0.1
+_HEAD_NODE_PORT_RANGE = range(20_000, 32_768)
 """The ports for a new head node: above those of Ray's workers, and below Linux's ephemeral ports."""
-_PORT_PROBES = 200
-_RAY_SOCKET_BYTES = 87
+_MAX_PORT_PROBES = 200
+_RAY_SOCKET_PATH_BYTES = 87
 """The length of Ray's longest socket path within the temporary directory: `raylite-*/session_*/sockets/NAME`."""
 
 
@@ -398,25 +399,27 @@ def start_head(data_dir: Path) -> ClusterFile:
     """
     host = ray_node.node_ip()
     token = secrets.token_hex(32)
-    temp_dir = tempfile.mkdtemp(prefix=TEMP_PREFIX, dir=socket_temp_directory(_RAY_SOCKET_BYTES))
+    temp_dir = tempfile.mkdtemp(prefix=RAY_TEMP_DIR_PREFIX, dir=socket_temp_directory(_RAY_SOCKET_PATH_BYTES))
     ports = free_ports(7, host)
     command = [
         *ray_node.RAY_COMMAND, "start", "--head", "--block",
         f"--node-ip-address={host}", f"--port={ports[0]}", f"--dashboard-port={ports[1]}",
         f"--ray-client-server-port={ports[2]}", f"--dashboard-agent-listen-port={ports[3]}",
-        # With fixed ports, the raylet does not wait for its agents. See `ray_node._without_port_wait`.
+        # With fixed ports, the raylet does not wait for its agents. See `ray_node._with_dashboard_agent_port`.
         f"--dashboard-agent-grpc-port={ports[4]}", f"--metrics-export-port={ports[5]}",
         f"--runtime-env-agent-port={ports[6]}",
         f"--temp-dir={temp_dir}", f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats",
     ]  # fmt: skip
-    environment = NODE_ENVIRONMENT | os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
+    environment = (
+        RAY_NODE_ENVIRONMENT_VARIABLES | os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
+    )
     environment |= ray_node.node_environment(host)
     with open(data_dir / "ray.log", "wb") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
         )
     address, dashboard = (
-        ray_node.joinable_address(f"{host}:{ports[0]}"),
+        ray_node.with_loopback_alias(f"{host}:{ports[0]}"),
         f"http://{ray_node.LOOPBACK}:{ports[1]}",
     )
     cluster = ClusterFile(
@@ -424,7 +427,7 @@ def start_head(data_dir: Path) -> ClusterFile:
     )
     with ExitStack() as undo:
         undo.callback(stop_head, cluster)
-        _wait_until_up(process, temp_dir, data_dir / "ray.log")
+        _wait_for_head_start(process, temp_dir, data_dir / "ray.log")
         undo.pop_all()
     return cluster
 
@@ -435,28 +438,30 @@ def stop_head(cluster: ClusterFile) -> list[int]:
     Their temporary directory is removed once no process uses it.
     """
     chosen = cluster.live_processes()
-    family = sorted({one for pid in chosen for one in (pid, *descendants(pid))})
+    family = sorted({one for pid in chosen for one in (pid, *descendant_pids(pid))})
     # A running `ray start` stops its children in order. Orphans need a signal each.
     for pid in set(chosen).intersection(cluster.pids) or chosen:
         _send_signal(pid, signal.SIGTERM)
-    if not wait_for_exit(family, STOP_SECONDS):
+    if not wait_for_exit(family, PROCESS_STOP_TIMEOUT_SECONDS):
         for pid in family:
             _send_signal(pid, signal.SIGKILL)
-        if not wait_for_exit(family, STOP_SECONDS):
-            left = ", ".join(str(pid) for pid in family if processes.find(pid))
+        if not wait_for_exit(family, PROCESS_STOP_TIMEOUT_SECONDS):
+            left = ", ".join(str(pid) for pid in family if processes.find_process(pid))
             raise Error(
                 f"Processes {left} did not exit after SIGKILL. Data is kept. Run `raylite down` again."
             )
-    remove_unused_temp_dir(cluster.temp_dir, STOP_SECONDS)
+    remove_unused_temp_dir(cluster.temp_dir, PROCESS_STOP_TIMEOUT_SECONDS)
     return family
 
 
 def remove_unused_temp_dir(temp_dir: str, seconds: float = 0.0) -> None:
     """Remove a directory that `start_head` created, unless processes still use it after `seconds`."""
     path = Path(temp_dir)
-    if not path.name.startswith(TEMP_PREFIX):
+    if not path.name.startswith(RAY_TEMP_DIR_PREFIX):
         return
-    users = [one.pid for one in processes.running() if processes.uses(one.pid, temp_dir)]
+    users = [
+        one.pid for one in processes.running_processes() if processes.command_line_mentions(one.pid, temp_dir)
+    ]
     if not users or wait_for_exit(users, seconds):
         shutil.rmtree(path, ignore_errors=True)
 
@@ -467,10 +472,12 @@ def free_ports(count: int, host: str = ray_node.LOOPBACK) -> list[int]:
     Ray binds some of the ports only seconds later. They are therefore not ephemeral ports, which the kernel could
     assign to another socket in the meantime.
     """
-    candidates = random.SystemRandom().sample(_PORTS, _PORT_PROBES)
+    candidates = random.SystemRandom().sample(_HEAD_NODE_PORT_RANGE, _MAX_PORT_PROBES)
     ports = list(islice((port for port in candidates if _is_port_free(host, port)), count))
     if len(ports) < count:
-        raise Error(f"There are too few free ports from {_PORTS[0]} to {_PORTS[-1]} on {host}.")
+        raise Error(
+            f"There are too few free ports from {_HEAD_NODE_PORT_RANGE[0]} to {_HEAD_NODE_PORT_RANGE[-1]} on {host}."
+        )
     return ports
 
 
@@ -484,9 +491,9 @@ def _is_port_free(host: str, port: int) -> bool:
     return True
 
 
-def descendants(pid: int) -> Iterator[int]:
+def descendant_pids(pid: int) -> Iterator[int]:
     """Return the process ids of all descendants of a process."""
-    parents = {one.pid: one.parent for one in processes.running()}
+    parents = {one.pid: one.parent_pid for one in processes.running_processes()}
     for child, parent in parents.items():
         ancestor: int | None = parent
         while ancestor is not None and ancestor != pid:
@@ -495,8 +502,8 @@ def descendants(pid: int) -> Iterator[int]:
             yield child
 
 
-def _wait_until_up(process: subprocess.Popen[bytes], temp_dir: str, log: Path) -> None:
-    deadline = time.monotonic() + limits.PROCESS_START_SECONDS
+def _wait_for_head_start(process: subprocess.Popen[bytes], temp_dir: str, log: Path) -> None:
+    deadline = time.monotonic() + limits.PROCESS_START_TIMEOUT_SECONDS
     advice = f"See {log} for Ray's output, then run the command again."
     while time.monotonic() < deadline:
         if process.poll() is not None:
@@ -505,8 +512,8 @@ def _wait_until_up(process: subprocess.Popen[bytes], temp_dir: str, log: Path) -
             raise Unreachable("the new Ray head node", reason, advice)
         if ray_private.has_node_started(temp_dir):  # the head's port opens long before a driver can join
             return
-        time.sleep(POLL_SECONDS)
-    reason = f"Ray did not start within {limits.PROCESS_START_SECONDS:g} s"
+        time.sleep(PROCESS_POLL_SECONDS)
+    reason = f"Ray did not start within {limits.PROCESS_START_TIMEOUT_SECONDS:g} s"
     raise Unreachable("the new Ray head node", reason, advice)
 
 
@@ -514,9 +521,9 @@ def wait_for_exit(pids: list[int], seconds: float) -> bool:
     """Wait up to `seconds` for these processes to exit, and return whether all of them did."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
-        if not any(processes.find(pid) for pid in pids):
+        if not any(processes.find_process(pid) for pid in pids):
             return True
-        time.sleep(POLL_SECONDS)  # poll, because `waitpid` works only for children of this process
+        time.sleep(PROCESS_POLL_SECONDS)  # poll, because `waitpid` works only for children of this process
     return False
 
 

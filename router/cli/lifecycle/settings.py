@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from raylite.policies.config import check_setting
 from raylite.policies.errors import ParameterError
 
-_UNIT_BYTES = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
-_SIZE_PATTERN = re.compile(rf"([0-9]{{1,20}}) ?({'|'.join(_UNIT_BYTES)})")
+_BYTES_PER_UNIT = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+_SIZE_PATTERN = re.compile(rf"([0-9]{{1,20}}) ?({'|'.join(_BYTES_PER_UNIT)})")
 
 
 def parse_overrides(assignments: Iterable[str], placement: str | None = None) -> dict[str, float | str]:
@@ -39,7 +39,7 @@ def parse_overrides(assignments: Iterable[str], placement: str | None = None) ->
 def _parse_value(name: str, text: str) -> float | str:
     is_size = name.endswith("_bytes")
     if is_size and (size := _SIZE_PATTERN.fullmatch(text)):
-        return int(size[1]) * _UNIT_BYTES[size[2]]
+        return int(size[1]) * _BYTES_PER_UNIT[size[2]]
     for kind in (int, float):
         try:
             return kind(text)

@@ -32,35 +32,35 @@ from raylite.policies.errors import (
     ParameterError,
     StatementError,
 )
-from raylite.policies.query import OwnSql
+from raylite.policies.query import InternalSqlText
 from raylite.policies.sql.splitting import file_statements
 from raylite.policies.sql.tokens import first_word, is_empty_sql
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.features.files.transfer.common import ProgressCallback
 from raylite.router.features.files.transfer.input_files import read_utf8
 
-TABLE: Final = "d1_migrations"
+MIGRATIONS_TABLE: Final = "d1_migrations"
 CHECKSUMS_TABLE: Final = "d1_migrations_checksums"
-SUFFIX: Final = ".sql"
-_NESTED_FILE_NAME: Final = "migration.sql"
+SQL_FILE_SUFFIX: Final = ".sql"
+_FOLDER_MIGRATION_FILE_NAME: Final = "migration.sql"
 """The file name of a migration that has a folder of its own, as in Prisma and Drizzle."""
-_DOWN_SUFFIX: Final = ".down.sql"
+_DOWN_MIGRATION_SUFFIX: Final = ".down.sql"
 """The ending of a file that reverts a migration, as golang-migrate and sqlx write them."""
-_NUMBER_DIGITS: Final = 4
+_MIGRATION_NUMBER_DIGITS: Final = 4
 _NUMBER_PATTERN: Final = re.compile(r"\d+")
-_NAME_MAX: Final = 255
+_MAX_FILE_NAME_LENGTH: Final = 255
 """The maximum length of a file name. Numbers in migration names are padded to this length for sorting."""
-_CREATE_TABLE: Final = (
-    f'CREATE TABLE IF NOT EXISTS "{TABLE}"('
+_CREATE_MIGRATIONS_TABLE_SQL: Final = (
+    f'CREATE TABLE IF NOT EXISTS "{MIGRATIONS_TABLE}"('
     "id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, "
     "applied_at TIMESTAMP DEFAULT CURRENT_TIMESTAMP NOT NULL);"
 )
-_CREATE_CHECKSUMS: Final = (
+_CREATE_CHECKSUMS_TABLE_SQL: Final = (
     f'CREATE TABLE IF NOT EXISTS "{CHECKSUMS_TABLE}"'
     "(name TEXT PRIMARY KEY, migration_id INTEGER NOT NULL, sha256 TEXT NOT NULL) WITHOUT ROWID;"
 )
-_READ_CHECKSUMS: Final = OwnSql(
-    f'SELECT c.name, c.sha256 FROM "{CHECKSUMS_TABLE}" c JOIN "{TABLE}" m '
+_READ_CHECKSUMS_SQL: Final = InternalSqlText(
+    f'SELECT c.name, c.sha256 FROM "{CHECKSUMS_TABLE}" c JOIN "{MIGRATIONS_TABLE}" m '
     "ON m.rowid = c.migration_id AND m.name = c.name"
 )
 """The query for the checksums of applied migrations.
@@ -69,9 +69,9 @@ The join leaves out a migration whose row was deleted, even if wrangler has appl
 """
 _BOOKKEEPING_STATEMENT_COUNT: Final = 4
 """The number of statements that `_write_staged_file` puts before a migration's SQL, to record it as applied."""
-_BATCH_BYTES: Final = 64 << 10
+_MAX_BATCHED_MIGRATION_BYTES: Final = 64 << 10
 """The size of the largest migration that is kept in memory and sent as a batch."""
-_BATCH_SECONDS: Final = 5.0
+_BATCH_TIMEOUT_SECONDS: Final = 5.0
 """The timeout of a migration that is sent as a batch. It is short, because a slower one is retried as an import."""
 
 
@@ -79,19 +79,19 @@ class Migration(NamedTuple):
     """One migration file. The database records its name, which is its path relative to the migrations folder.
 
     Attributes:
-        batch: The statements of a staged migration that needs no import.
+        batch_statements: The statements of a staged migration that needs no import.
         checksum: The checksum of the text, or "" if the file was not read.
         is_blank: Whether a staged migration has no statements.
     """
 
     name: str
     path: Path
-    batch: tuple[str, ...] = ()
+    batch_statements: tuple[str, ...] = ()
     checksum: str = ""
     is_blank: bool = False
 
 
-def create(folder: Path, message: str, now: datetime) -> Path:
+def create_migration_file(folder: Path, message: str, now: datetime) -> Path:
     """Create an empty migration file with the next number, and its folder if necessary.
 
     Raises `ParameterError` if the message cannot be part of a file name, and `StorageFull` or `StorageFailed` if the
@@ -105,15 +105,15 @@ def create(folder: Path, message: str, now: datetime) -> Path:
         )
     with translate_file_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
-        number = f"{_next_number(folder):0{_NUMBER_DIGITS}}"
-        path = folder / f"{number}_{name}{SUFFIX}"
+        number = f"{_next_migration_number(folder):0{_MIGRATION_NUMBER_DIGITS}}"
+        path = folder / f"{number}_{name}{SQL_FILE_SUFFIX}"
         time = now.isoformat(timespec="milliseconds").replace("+00:00", "Z")
         with path.open("x") as file:
             file.write(f"-- Migration number: {number} \t {time}\n")
     return path
 
 
-def files(folder: Path) -> list[Migration]:
+def list_migration_files(folder: Path) -> list[Migration]:
     """Return the SQL files in and below a folder, ordered by number. Hidden files and folders are left out.
 
     Raises `ParameterError` if there is no such folder.
@@ -127,14 +127,16 @@ def files(folder: Path) -> list[Migration]:
     return sorted(found, key=lambda one: _sort_key(one.name))
 
 
-async def pending(database: AsyncDatabase, folder: Path) -> list[Migration]:
+async def find_pending_migrations(database: AsyncDatabase, folder: Path) -> list[Migration]:
     """Return the migrations that the database lacks, in order. Name skipped and changed files on standard error.
 
     Raises `ParameterError` if the database does not show which migrations it has.
     """
-    found = await asyncio.to_thread(with_checksums, files(folder))
+    found = await asyncio.to_thread(with_checksums, list_migration_files(folder))
     missing, warnings = await select_pending(database, found)
-    warnings += [change_warning(name, "this database") for name in await select_changed(database, found)]
+    warnings += [
+        changed_file_warning(name, "this database") for name in await select_changed(database, found)
+    ]
     for warning in warnings:
         click.echo(warning, err=True)
     return missing
@@ -144,7 +146,7 @@ async def select_pending(
     database: AsyncDatabase, found: Sequence[Migration]
 ) -> tuple[list[Migration], list[str]]:
     """Return the migrations in `found` that the database lacks, and a warning for each skipped file."""
-    applied = await _applied(database)
+    applied = await _fetch_applied_names(database)
     names = {one.name for one in found}
     known = applied | names
     newest = max(filter(_is_top_level_sql_file, applied & names), key=_sort_key, default=None)
@@ -156,12 +158,14 @@ async def select_pending(
             warnings.append(f"Warning: skipped {migration.name!r}: {reason}.")
         else:
             missing.append(migration)
-    if _NESTED_FILE_NAME in applied - names and any("/" in one.name for one in missing):
+    if _FOLDER_MIGRATION_FILE_NAME in applied - names and any("/" in one.name for one in missing):
         raise ParameterError(
-            f"the table {TABLE} lists an applied migration as {_NESTED_FILE_NAME!r} without a folder name, "
+            f"the table {MIGRATIONS_TABLE} lists an applied migration as "
+            f"{_FOLDER_MIGRATION_FILE_NAME!r} without a folder name, "
             "so raylite cannot tell which migration was applied and might apply it twice",
             "Run this SQL first, with the migration's folder name in place of FOLDER: "
-            f"UPDATE {TABLE} SET name = 'FOLDER/{_NESTED_FILE_NAME}' WHERE name = '{_NESTED_FILE_NAME}'",
+            f"UPDATE {MIGRATIONS_TABLE} SET name = 'FOLDER/{_FOLDER_MIGRATION_FILE_NAME}' "
+            f"WHERE name = '{_FOLDER_MIGRATION_FILE_NAME}'",
         )
     return missing, warnings
 
@@ -177,15 +181,15 @@ async def select_changed(database: AsyncDatabase, found: Sequence[Migration]) ->
     A migration that wrangler or an earlier release applied has no checksum, and counts as unchanged.
     """
     try:
-        stored = {str(name): checksum for name, checksum in await database.prepare(_READ_CHECKSUMS).raw()}
+        stored = {str(name): checksum for name, checksum in await database.prepare(_READ_CHECKSUMS_SQL).raw()}
     except StatementError as error:
-        if not any(f"no such table: {one}" in error.message for one in (TABLE, CHECKSUMS_TABLE)):
+        if not any(f"no such table: {one}" in error.message for one in (MIGRATIONS_TABLE, CHECKSUMS_TABLE)):
             raise
         return []
     return [one.name for one in found if one.checksum and stored.get(one.name, one.checksum) != one.checksum]
 
 
-def change_warning(name: str, databases: str) -> str:
+def changed_file_warning(name: str, databases: str) -> str:
     """Return the warning that a migration file has changed since it was applied to `databases`."""
     return (
         f"Warning: {name!r} has changed since it was applied to {databases}, and will not run there again. "
@@ -206,7 +210,7 @@ async def apply(
         return await apply_staged(database, staged, progress)
 
 
-def stage(found: Sequence[Migration], folder: Path) -> list[Migration]:
+def stage_migration_files(found: Sequence[Migration], folder: Path) -> list[Migration]:
     """Check migrations and copy them into `folder` for `apply_staged`, so that every database gets the same SQL.
 
     Raises:
@@ -214,10 +218,12 @@ def stage(found: Sequence[Migration], folder: Path) -> list[Migration]:
     """
     staged = []
     for index, migration in enumerate(found):
-        copy = folder / f"{index}{SUFFIX}"
+        copy = folder / f"{index}{SQL_FILE_SUFFIX}"
         try:
             staged.append(
-                _write_staged_file(migration, copy)._replace(batch=_batch_statements(copy, migration.name))
+                _write_staged_file(migration, copy)._replace(
+                    batch_statements=_batch_statements(copy, migration.name)
+                )
             )
         except Invalid as error:
             raise ParameterError(f"the migration {migration.path} is invalid: {error.summary}") from error
@@ -231,7 +237,7 @@ def _batch_statements(path: Path, name: str) -> tuple[str, ...]:
 
     An import has its own rules for foreign keys, PRAGMAs and transactions. They do not affect CREATE and ALTER.
     """
-    is_small = path.stat().st_size <= _BATCH_BYTES
+    is_small = path.stat().st_size <= _MAX_BATCHED_MIGRATION_BYTES
     with translate_file_errors(path), path.open("rb") as file:
         found = tuple(
             one.sql for one in file_statements(file, name) if is_small and not is_empty_sql(one.sql)
@@ -250,16 +256,17 @@ async def apply_staged(
     """
     if (
         migration.is_blank
-    ):  # not checked by `stage`, because a blank file that is already applied does no harm
+    ):  # not checked by `stage_migration_files`, because a blank file that is already applied does no harm
         raise ParameterError(
             f"the migration {migration.name!r} has no SQL statements",
             "Save its SQL, or delete the file. To record a migration that does nothing, write `SELECT 1;` in it.",
         )
     is_in_doubt = False
-    if migration.batch:
+    if migration.batch_statements:
         try:
             await database.batch(
-                map(database.prepare, migration.batch), timeout=min(_BATCH_SECONDS, database.seconds)
+                map(database.prepare, migration.batch_statements),
+                timeout=min(_BATCH_TIMEOUT_SECONDS, database.seconds),
             )
         except (Cancelled, DatabaseNotFound):
             raise
@@ -277,7 +284,7 @@ async def _apply_as_import(
         await database.import_file(migration.path, name=migration.name, progress=progress)
     except (OutcomeUnknown, StatementError) as error:
         try:
-            is_there = migration.name in await _applied(database)
+            is_there = migration.name in await _fetch_applied_names(database)
         except Error:
             raise error from None
         if not is_there:
@@ -286,12 +293,12 @@ async def _apply_as_import(
     return True
 
 
-async def _applied(database: AsyncDatabase) -> frozenset[str]:
+async def _fetch_applied_names(database: AsyncDatabase) -> frozenset[str]:
     """Return the names of the applied migrations, as the primary has them."""
     try:
-        rows = await database.prepare(OwnSql(f'SELECT name FROM "{TABLE}"')).raw()
+        rows = await database.prepare(InternalSqlText(f'SELECT name FROM "{MIGRATIONS_TABLE}"')).raw()
     except StatementError as error:
-        if f"no such table: {TABLE}" not in error.message:
+        if f"no such table: {MIGRATIONS_TABLE}" not in error.message:
             raise
         return frozenset()
     return frozenset(str(row[0]) for row in rows)
@@ -308,23 +315,23 @@ def _sql_files(folder: Path, ancestors: tuple[str, ...] = ()) -> Iterator[Path]:
     for path in paths:
         if path.is_dir():
             yield from _sql_files(path, (*ancestors, real))
-        elif path.suffix.lower() == SUFFIX:
+        elif path.suffix.lower() == SQL_FILE_SUFFIX:
             yield path
 
 
 def _sort_key(name: str) -> tuple[str, str]:
     """Return a sort key that compares numbers by value: `9_b` comes before `10_a`, and `V1_9` before `V1_10`."""
-    return _NUMBER_PATTERN.sub(lambda number: number[0].zfill(_NAME_MAX), name), name
+    return _NUMBER_PATTERN.sub(lambda number: number[0].zfill(_MAX_FILE_NAME_LENGTH), name), name
 
 
-def _stem(name: str) -> str:
+def _name_without_suffix(name: str) -> str:
     """Return a migration's name without its suffix: `1_a` for `1_a.sql`, `1_a.SQL` and `1_a/migration.sql`."""
     folder, _, file = name.rpartition("/")
-    return folder if folder and file.lower() == _NESTED_FILE_NAME else name[: -len(SUFFIX)]
+    return folder if folder and file.lower() == _FOLDER_MIGRATION_FILE_NAME else name[: -len(SQL_FILE_SUFFIX)]
 
 
 def _is_top_level_sql_file(name: str) -> bool:
-    return "/" not in name and name.endswith(SUFFIX)
+    return "/" not in name and name.endswith(SQL_FILE_SUFFIX)
 
 
 def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str | None:
@@ -338,22 +345,22 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
         known: The names in the folder and in the database.
         newest: The folder's last plain migration that the database has.
     """
-    if name.lower().endswith(_DOWN_SUFFIX):
-        base = name[: -len(_DOWN_SUFFIX)]
-        for forward in (base + SUFFIX, f"{base}.up{SUFFIX}"):
+    if name.lower().endswith(_DOWN_MIGRATION_SUFFIX):
+        base = name[: -len(_DOWN_MIGRATION_SUFFIX)]
+        for forward in (base + SQL_FILE_SUFFIX, f"{base}.up{SQL_FILE_SUFFIX}"):
             if forward in known:
                 return f"the file reverts the migration {forward!r}"
     if _is_top_level_sql_file(name):
         return None
-    stem = _stem(name)
+    stem = _name_without_suffix(name)
     if "/" in stem:
-        return f"a migration must be named NAME{SUFFIX} or NAME/{_NESTED_FILE_NAME}"
-    if stem + SUFFIX in known:
-        return f"the file counts as a duplicate of the migration {stem + SUFFIX!r}"
+        return f"a migration must be named NAME{SQL_FILE_SUFFIX} or NAME/{_FOLDER_MIGRATION_FILE_NAME}"
+    if stem + SQL_FILE_SUFFIX in known:
+        return f"the file counts as a duplicate of the migration {stem + SQL_FILE_SUFFIX!r}"
     if newest is not None and _sort_key(name) < _sort_key(newest):
         return (
             f"the later migration {newest!r} is already applied. "
-            f"To apply the skipped file anyway, rename it to {stem + SUFFIX!r}"
+            f"To apply the skipped file anyway, rename it to {stem + SQL_FILE_SUFFIX!r}"
         )
     return None
 
@@ -371,7 +378,8 @@ def _write_staged_file(migration: Migration, target: Path) -> Migration:
     text = read_utf8(migration.path, limits.TRANSFER_BYTES)
     name, checksum = migration.name.replace("'", "''"), _checksum(text)
     record = (
-        f"{_CREATE_TABLE} INSERT INTO \"{TABLE}\" (name) VALUES ('{name}'); {_CREATE_CHECKSUMS} "
+        f"{_CREATE_MIGRATIONS_TABLE_SQL} INSERT INTO \"{MIGRATIONS_TABLE}\" (name) VALUES ('{name}'); "
+        f"{_CREATE_CHECKSUMS_TABLE_SQL} "
         f"INSERT OR REPLACE INTO \"{CHECKSUMS_TABLE}\" VALUES ('{name}', last_insert_rowid(), '{checksum}'); "
     )
     with translate_file_errors(target):
@@ -392,8 +400,8 @@ def _read_checksum(path: Path) -> str:
         return ""
 
 
-def _next_number(folder: Path) -> int:
+def _next_migration_number(folder: Path) -> int:
     """Return the highest number that starts a migration's name, plus one."""
-    names = [one.name for one in files(folder) if "/" not in _stem(one.name)]
+    names = [one.name for one in list_migration_files(folder) if "/" not in _name_without_suffix(one.name)]
     numbers = (int(found[0]) for found in map(_NUMBER_PATTERN.match, names) if found)
     return max(numbers, default=0) + 1

@@ -24,46 +24,51 @@ class MigrationOutcome:
 
     Attributes:
         database: The database's name.
-        applied: The migrations that this rollout applied.
-        pending: The migrations that the database is still known to lack. After an error, the first one has failed.
+        applied_migrations: The migrations that this rollout applied.
+        pending_migrations: The migrations that the database is still known to lack. After an error, the first one has
+            failed.
         warnings: One message for each skipped file.
-        changed: The applied migrations whose files have changed since.
+        changed_files: The applied migrations whose files have changed since.
         error: The error that stopped the work on this database.
-        deleted: Whether the database was deleted during the rollout, which is not a failure.
+        was_database_deleted: Whether the database was deleted during the rollout, which is not a failure.
     """
 
     database: str
-    applied: list[str] = field(default_factory=list)
-    pending: list[str] = field(default_factory=list)
+    applied_migrations: list[str] = field(default_factory=list)
+    pending_migrations: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    changed: list[str] = field(default_factory=list)
+    changed_files: list[str] = field(default_factory=list)
     error: Error | None = None
-    deleted: bool = False
+    was_database_deleted: bool = False
 
 
-def roll_out(
+def roll_out_migrations(
     pattern: str, staged: Sequence[Migration], parallel: int, *, apply: bool
 ) -> AsyncGenerator[MigrationOutcome]:
     """Apply the pending migrations to each database that matches `pattern`, and yield each database's result.
 
     Without `apply`, only find the pending migrations.
     """
-    return map_databases(matching_databases(pattern), partial(_migrate, staged=staged, apply=apply), parallel)
+    return map_databases(
+        matching_databases(pattern), partial(_migrate_database, staged=staged, apply=apply), parallel
+    )
 
 
-async def _migrate(entry: DatabaseEntry, staged: Sequence[Migration], *, apply: bool) -> MigrationOutcome:
+async def _migrate_database(
+    entry: DatabaseEntry, staged: Sequence[Migration], *, apply: bool
+) -> MigrationOutcome:
     outcome = MigrationOutcome(entry.name)
     try:
-        database = await api.open_entry(entry)
+        database = await api.open_catalogue_entry(entry)
         missing, outcome.warnings = await with_retries(partial(migrations.select_pending, database, staged))
-        outcome.changed = await with_retries(partial(migrations.select_changed, database, staged))
-        outcome.pending = [one.name for one in missing]
+        outcome.changed_files = await with_retries(partial(migrations.select_changed, database, staged))
+        outcome.pending_migrations = [one.name for one in missing]
         for migration in missing if apply else ():
             if await with_retries(partial(migrations.apply_staged, database, migration)):
-                outcome.applied.append(migration.name)
-            outcome.pending.remove(migration.name)
+                outcome.applied_migrations.append(migration.name)
+            outcome.pending_migrations.remove(migration.name)
     except DatabaseNotFound:
-        outcome.deleted = True
+        outcome.was_database_deleted = True
     except Error as error:
         outcome.error = error
     return outcome

@@ -11,11 +11,11 @@ from rich.text import Text
 
 from raylite.policies.errors import Error
 from raylite.router.cli.printing.escaping import escape, escape_json, escape_message
-from raylite.router.cli.printing.progress import console, problems
+from raylite.router.cli.printing.progress import console, stderr_console
 from raylite.router.cli.printing.rendering import render
-from raylite.router.client.moments import describe, parse_bookmark_or_none
+from raylite.router.client.moments import describe_point_in_time, parse_bookmark_or_none
 
-_LABELS: Final = {
+_LABELS_BY_JSON_KEY: Final = {
     "asleep": "hibernating",
     "ended": "stopped",
     "follower": "new follower",
@@ -30,36 +30,36 @@ _LABELS: Final = {
 """Readable headings for the JSON keys that are not self-explanatory."""
 
 
-def problem(error: Error) -> None:
+def print_error(error: Error) -> None:
     """Print an error on standard error."""
-    problems.print(
+    stderr_console.print(
         Text(type(error).__name__, "bold red") + Text(f": {escape_message(str(error))}", ""), soft_wrap=True
     )
 
 
-def note(text: str) -> None:
+def print_note(text: str) -> None:
     """Print an informational message on standard error."""
-    problems.print(text, soft_wrap=True)
+    stderr_console.print(text, soft_wrap=True)
 
 
 def print_parsed_time(moment: str | None) -> None:
     """Print how a time argument was interpreted, in UTC, so that the user notices a missing time zone."""
     if moment is not None and parse_bookmark_or_none(moment) is None:
-        note(f"Using the time {describe(moment)} (UTC).")
+        print_note(f"Using the time {describe_point_in_time(moment)} (UTC).")
 
 
-def show(facts: dict[str, object], *, as_json: bool) -> None:
+def print_fields(facts: dict[str, object], *, as_json: bool) -> None:
     """Print named values, one on each line or as a JSON object."""
     if as_json:
         print_json(facts)
         return
     for name, value in facts.items():
-        console.print(f"{label(name)}: {escape(format_readable(value))}", soft_wrap=True)
+        console.print(f"{label_for_json_key(name)}: {escape(format_readable(value))}", soft_wrap=True)
 
 
-def label(key: str) -> str:
+def label_for_json_key(key: str) -> str:
     """Return the heading that people see for a JSON key."""
-    return _LABELS.get(key, key.replace("_", " "))
+    return _LABELS_BY_JSON_KEY.get(key, key.replace("_", " "))
 
 
 def format_readable(value: object) -> str:
@@ -75,12 +75,12 @@ def format_readable(value: object) -> str:
             return str(value)
 
 
-def names(what: str, found: Sequence[str], *, as_json: bool) -> None:
+def print_names(what: str, found: Sequence[str], *, as_json: bool) -> None:
     """Print names under a heading, one on each line, or as JSON."""
     if as_json:
         print_json({what: list(found)})
         return
-    console.print(f"{label(what)}: {'' if found else 'none'}")
+    console.print(f"{label_for_json_key(what)}: {'' if found else 'none'}")
     for one in found:
         console.print(f"  {escape(one)}")
 
@@ -91,7 +91,7 @@ def table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "
         print_json(rows)
     elif rows:
         render(
-            [label(key) for key in rows[0]],
+            [label_for_json_key(key) for key in rows[0]],
             ([*map(format_readable, row.values())] for row in rows),
             console.file,
         )

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from raylite.router.features.files.transfer.common import Step
 
-_PIPE_WIDTH: Final = 1 << 20
+_CONSOLE_WIDTH_IN_PIPE: Final = 1 << 20
 
 
 class _PlainTextConsole(Console):
@@ -45,18 +45,20 @@ class _PlainTextConsole(Console):
     @property  # type: ignore[misc] # the size is never set
     def size(self) -> ConsoleDimensions:
         size = super().size
-        return size if self.is_terminal else size._replace(width=_PIPE_WIDTH)
+        return size if self.is_terminal else size._replace(width=_CONSOLE_WIDTH_IN_PIPE)
 
 
 console: Final = _PlainTextConsole(stderr=False)
-problems: Final = _PlainTextConsole(stderr=True)
+stderr_console: Final = _PlainTextConsole(stderr=True)
 
 
 @contextmanager
-def steps(title: str) -> Generator[Callable[[str], None]]:
+def step_spinner(title: str) -> Generator[Callable[[str], None]]:
     """Show a spinner with the current step and the elapsed time. Yield a function that names the next step."""
     columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn())
-    with Progress(*columns, console=problems, transient=True, disable=not problems.is_terminal) as progress:
+    with Progress(
+        *columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal
+    ) as progress:
         task = progress.add_task(escape(title), total=None)
         yield lambda step: progress.update(task, description=escape(f"{title}: {step}"))
 
@@ -71,7 +73,9 @@ def transfer_progress(title: str) -> Generator[Callable[[Step], None]]:
         DownloadColumn(),
         TimeElapsedColumn(),
     )
-    with Progress(*columns, console=problems, transient=True, disable=not problems.is_terminal) as progress:
+    with Progress(
+        *columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal
+    ) as progress:
         task = progress.add_task(escape(title), total=None)
 
         def report_progress(step: Step) -> None:

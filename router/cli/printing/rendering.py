@@ -23,35 +23,35 @@ from raylite.router.cli.printing.escaping import escape, escape_json
 
 Row = Sequence[Value]
 
-SAMPLE_ROWS: Final = 1000
-SAMPLE_CHARACTERS: Final = 1 << 22
-"""The limit on the characters that are read to measure a table's column widths. `SAMPLE_ROWS` limits the rows."""
+WIDTH_SAMPLE_ROWS: Final = 1000
+WIDTH_SAMPLE_CHARACTERS: Final = 1 << 22
+"""The limit on the characters that are read to measure a table's column widths. `WIDTH_SAMPLE_ROWS` limits the rows."""
 _MAX_PADDED_WIDTH: Final = 80
 """The maximum column width in a pipe. Longer values overflow, so that one huge value does not pad every row."""
 _MIN_WRAPPED_WIDTH: Final = 12
 """The minimum width of a wrapped column. If the terminal is too narrow for it, each field gets its own line."""
 _COLUMN_SEPARATOR: Final = " | "
-_NULL: Final = "NULL"
+_NULL_TEXT: Final = "NULL"
 
 
 @dataclass(frozen=True)
-class _Layout:
+class _RenderOptions:
     columns: Sequence[str]
-    headers: bool
-    width: int | None
+    shows_headers: bool
+    terminal_width: int | None
     """The width of the terminal, or None for a pipe or file."""
-    null: str | None
+    null_text: str | None
     separator: str
 
-    def cells(self, row: Row) -> list[str]:
-        if self.null is None:
+    def format_cells(self, row: Row) -> list[str]:
+        if self.null_text is None:
             return [display_value(value) for value in row]
-        return [self.null if value is None else display_value(value) for value in row]
+        return [self.null_text if value is None else display_value(value) for value in row]
 
-    def plain(self, value: Value) -> str:
+    def format_unescaped_value(self, value: Value) -> str:
         if isinstance(value, str):
-            return value if self.width is None else escape(value)
-        return (self.null or "") if value is None else display_value(value)
+            return value if self.terminal_width is None else escape(value)
+        return (self.null_text or "") if value is None else display_value(value)
 
 
 def render(
@@ -96,7 +96,7 @@ def render(
             yield row
 
     try:
-        for line in _RENDERERS[mode](_Layout(columns, headers, width, null, separator), counting()):
+        for line in _RENDERERS[mode](_RenderOptions(columns, headers, width, null, separator), counting()):
             file.write(f"{line}\n")
     finally:
         file.flush()
@@ -106,45 +106,45 @@ def render(
 def display_value(value: Value) -> str:
     """Format a SQLite value as one line of text for display. The text "NULL" is quoted to distinguish it from NULL."""
     if isinstance(value, str):
-        return f"'{_NULL}'" if value == _NULL else escape(value)
+        return f"'{_NULL_TEXT}'" if value == _NULL_TEXT else escape(value)
     if value is None:
-        return _NULL
+        return _NULL_TEXT
     return f"X'{value.hex().upper()}'" if isinstance(value, bytes) else str(value)
 
 
-def _table(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+def _render_table(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     names = [escape(name) for name in layout.columns]
-    sample = _sample_rows(rows)
-    texts = [layout.cells(row) for row in sample]
-    measured = [names, *texts] if layout.headers or not texts else texts
+    sample = _take_width_sample(rows)
+    texts = [layout.format_cells(row) for row in sample]
+    measured = [names, *texts] if layout.shows_headers or not texts else texts
     widths = [max(1, *map(_display_width, column)) for column in zip(*measured, strict=True)]
-    if layout.width is None:
+    if layout.terminal_width is None:
         widths = [min(width, _MAX_PADDED_WIDTH) for width in widths]
-    elif fitted := _fit_column_widths(widths, layout.width):
+    elif fitted := _fit_column_widths(widths, layout.terminal_width):
         widths = fitted
     elif sample:
         yield from _render_line_mode(layout, chain(sample, rows))
         return
-    is_numeric = [_holds_numbers(row[index] for row in sample) for index in range(len(names))]
-    if layout.headers:
-        yield from _render_table_row(names, widths, is_numeric, layout.width)
+    is_numeric = [_is_numeric_column(row[index] for row in sample) for index in range(len(names))]
+    if layout.shows_headers:
+        yield from _render_table_row(names, widths, is_numeric, layout.terminal_width)
         yield "-+-".join("-" * width for width in widths)
-    for cells in chain(texts, map(layout.cells, rows)):
-        yield from _render_table_row(cells, widths, is_numeric, layout.width)
+    for cells in chain(texts, map(layout.format_cells, rows)):
+        yield from _render_table_row(cells, widths, is_numeric, layout.terminal_width)
 
 
-def _sample_rows(rows: Iterator[Row]) -> list[Row]:
+def _take_width_sample(rows: Iterator[Row]) -> list[Row]:
     sample: list[Row] = []
     characters = 0
     for row in rows:
         sample.append(row)
         characters += sum(len(value) for value in row if isinstance(value, str | bytes))
-        if len(sample) >= SAMPLE_ROWS or characters >= SAMPLE_CHARACTERS:
+        if len(sample) >= WIDTH_SAMPLE_ROWS or characters >= WIDTH_SAMPLE_CHARACTERS:
             break
     return sample
 
 
-def _holds_numbers(values: Iterable[Value]) -> bool:
+def _is_numeric_column(values: Iterable[Value]) -> bool:
     present = [value for value in values if value is not None]
     return bool(present) and all(isinstance(value, int | float) for value in present)
 
@@ -198,36 +198,36 @@ def _display_width(text: str) -> int:
     return len(text) if text.isascii() else cell_len(text)
 
 
-def _render_line_mode(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+def _render_line_mode(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     names = [escape(name) for name in layout.columns]
     widest = min(max(map(_display_width, names)), _MAX_PADDED_WIDTH)
     labels = [" " * (widest - _display_width(name)) + name for name in names]
     for index, row in enumerate(rows):
         if index:
             yield ""
-        for label, text in zip(labels, layout.cells(row), strict=True):
+        for label, text in zip(labels, layout.format_cells(row), strict=True):
             yield f"{label} = {text}"
 
 
-def _render_list_mode(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
-    for row in chain([layout.columns] if layout.headers else [], rows):
-        yield layout.separator.join(map(layout.plain, row))
+def _render_list_mode(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
+    for row in chain([layout.columns] if layout.shows_headers else [], rows):
+        yield layout.separator.join(map(layout.format_unescaped_value, row))
 
 
 _MARKDOWN_SYNTAX: Final = re.compile(r"[\\`*\[\]<&|~]|(?<![^\W_])_|_(?![^\W_])")
 
 
-def _render_markdown(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+def _render_markdown(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     def line(cells: Iterable[str]) -> str:
         return "| " + _COLUMN_SEPARATOR.join(_MARKDOWN_SYNTAX.sub(r"\\\g<0>", text) for text in cells) + " |"
 
     yield line(map(escape, layout.columns))
     yield line("---" for _ in layout.columns)
     for row in rows:
-        yield line(layout.cells(row))
+        yield line(layout.format_cells(row))
 
 
-def _render_delimited(delimiter: str, layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+def _render_delimited(delimiter: str, layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     """Yield the lines of a CSV or TSV result.
 
     As in PostgreSQL, NULL is an empty field and the empty text is quoted. Python 3.11's `csv` cannot do that.
@@ -235,20 +235,20 @@ def _render_delimited(delimiter: str, layout: _Layout, rows: Iterator[Row]) -> I
     needs_quotes = re.compile(f'[{delimiter}"\r\n]').search
 
     def field(value: Value) -> str:
-        text = layout.plain(value)
+        text = layout.format_unescaped_value(value)
         return '"' + text.replace('"', '""') + '"' if value == "" or needs_quotes(text) else text
 
-    for row in chain([layout.columns] if layout.headers else [], rows):
+    for row in chain([layout.columns] if layout.shows_headers else [], rows):
         yield delimiter.join(map(field, row))
 
 
-def _render_json_lines(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+def _render_json_lines(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     keys = [f"{json_value(name)}: " for name in _number_repeated_names(layout.columns)]
     for row in rows:
         yield "{" + ", ".join(key + json_value(value) for key, value in zip(keys, row, strict=True)) + "}"
 
 
-def _render_json(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+def _render_json(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     objects = _render_json_lines(layout, rows)
     previous = f"[{next(objects, '')}"
     for one in objects:
@@ -284,8 +284,8 @@ def _number_repeated_names(names: Sequence[str]) -> list[str]:
     return list(keys)
 
 
-_RENDERERS: Final[dict[str, Callable[[_Layout, Iterator[Row]], Iterator[str]]]] = {
-    "table": _table,
+_RENDERERS: Final[dict[str, Callable[[_RenderOptions, Iterator[Row]], Iterator[str]]]] = {
+    "table": _render_table,
     "line": _render_line_mode,
     "list": _render_list_mode,
     "markdown": _render_markdown,

@@ -15,12 +15,12 @@ ACTOR_COLUMN_HELP: Final = {
     "followers up/needed": "The number of followers that respond to a primary, and the number that a commit needs.",
 }
 """The `--help` text for the columns of the status table of actors, by column name."""
-INSIGHT_MEASURES: Final = ("ms", "runs", "slowest_ms", "rows_read", "rows_written", "returned")
+QUERY_RANKING_MEASURES: Final = ("ms", "runs", "slowest_ms", "rows_read", "rows_written", "returned")
 """The statistics by which `raylite insights` can rank queries."""
 _MAX_LISTED_ACTORS: Final = 10
 
 
-def counted(number: int, noun: str, plural: str = "") -> str:
+def count_with_noun(number: int, noun: str, plural: str = "") -> str:
     """Return a number with its noun, such as "1 row" or "2,000 rows". The default plural adds an "s"."""
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
@@ -31,7 +31,7 @@ def printable_line(text: str) -> str:
     return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in line)
 
 
-def runs_in(host: str, *, asleep: bool) -> str:
+def describe_primary_placement(host: str, *, asleep: bool) -> str:
     """Return where a database's primary runs: "hibernating", the name of its host, or "dedicated" if `host` is ""."""
     return "hibernating" if asleep else host or "dedicated"
 
@@ -48,7 +48,7 @@ def describe_fault_tolerance(nodes: int) -> str:
     """Return a sentence that says how many nodes can be lost without losing committed data."""
     if not nodes:
         return "No fault tolerance: losing one node can lose committed data."
-    return f"Committed data survives the loss of any {counted(nodes, 'node')}."
+    return f"Committed data survives the loss of any {count_with_noun(nodes, 'node')}."
 
 
 def describe_head_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[str]:
@@ -80,13 +80,13 @@ def describe_head_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[st
     return lines
 
 
-def tolerance_summary(tolerated_nodes: int, head: HeadStatus | None) -> str:
+def fault_tolerance_summary(tolerated_nodes: int, head: HeadStatus | None) -> str:
     """Summarize how many nodes can be lost and, if raylite also runs on other nodes, what losing the head does."""
     summary = describe_head_loss(head, tolerated_nodes)[:1] if head and head.outlive_seconds else []
     return " ".join([describe_fault_tolerance(tolerated_nodes), *summary])
 
 
-def restart_lines(restarts: Sequence[Restart], now: float) -> list[str]:
+def describe_restarts(restarts: Sequence[Restart], now: float) -> list[str]:
     """Describe the newest restarts, one line for each actor and cause."""
     lines = [
         f"{one.actor} restarted {_format_duration(max(0, round(now - one.time)), exact=False)} ago: {one.cause}"

@@ -12,14 +12,14 @@ from prompt_toolkit.completion import CompleteEvent, Completer, Completion, Path
 from prompt_toolkit.document import Document
 
 from raylite.policies.errors import Error
-from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
-from raylite.policies.query import OwnSql
-from raylite.policies.sql.tokens import Token, TokenKind, quoted, tokens
+from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
+from raylite.policies.query import InternalSqlText
+from raylite.policies.sql.tokens import Token, TokenKind, quote_identifier, tokens
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.shell.dot_commands import COMMANDS, ArgumentKind, find_command
 from raylite.router.client.sync import Database
 
-LOOKUP_SECONDS: Final = 5.0
+NAME_LOOKUP_TIMEOUT_SECONDS: Final = 5.0
 MAX_LOOKUP_NAMES: Final = 10_000
 MAX_LOOKUP_TABLES: Final = 16
 """The maximum number of a statement's tables whose columns are offered as completions."""
@@ -32,12 +32,13 @@ _STATEMENT_KEYWORDS: Final = (
 _NAME_TOKEN_KINDS: Final = (TokenKind.WORD, TokenKind.QUOTED_NAME)
 _TABLES_SQL: Final = (
     "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') "
-    f"AND {NOT_VECTOR_OBJECT_SQL} ORDER BY name"
+    f"AND {EXCLUDE_VECTOR_OBJECTS_SQL} ORDER BY name"
 )
 _COLUMNS_SQL: Final = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1"
 _ALL_COLUMNS_SQL: Final = f"""
     SELECT DISTINCT c.name FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c
-    WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~' AND t.{NOT_VECTOR_OBJECT_SQL} AND c.hidden != 1
+    WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~'
+    AND t.{EXCLUDE_VECTOR_OBJECTS_SQL} AND c.hidden != 1
     ORDER BY 1
 """
 
@@ -49,14 +50,14 @@ class ShellCompleter(Completer):
     """
 
     def __init__(self, database: Callable[[], Database]) -> None:
-        self._database = database
+        self._get_database = database
 
     def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterator[Completion]:
         """Yield the completions of the word before the cursor."""
         line = document.current_line_before_cursor.lstrip()
         if document.text.lstrip().startswith(".") and line.startswith("."):
             return self._complete_dot_command(line, complete_event)
-        return self._sql(document.text, document.cursor_position)
+        return self._complete_sql(document.text, document.cursor_position)
 
     def _complete_dot_command(self, line: str, event: CompleteEvent) -> Iterator[Completion]:
         name, *arguments = re.split(r"\s+", line)
@@ -66,7 +67,7 @@ class ShellCompleter(Completer):
                     yield Completion(command.name, -len(name), display_meta=command.summary)
             return
         try:
-            operands = find_command(name).operands
+            operands = find_command(name).argument_completions
         except Error:
             return
         word, position = arguments[-1], sum(not one.startswith("--") for one in arguments[:-1])
@@ -74,50 +75,56 @@ class ShellCompleter(Completer):
         if operand is ArgumentKind.FILE:
             yield from PathCompleter(expanduser=True).get_completions(Document(word), event)
         elif operand is ArgumentKind.TABLE:
-            yield from _complete_names(self._query_names(_TABLES_SQL), word, "table")
+            yield from _complete_names(self._fetch_completion_names(_TABLES_SQL), word, "table")
         else:
             yield from (Completion(one, -len(word)) for one in operand if one.startswith(word))
 
-    def _sql(self, sql: str, cursor: int) -> Iterator[Completion]:
+    def _complete_sql(self, sql: str, cursor: int) -> Iterator[Completion]:
         last = next((one for one in tokens(sql, comments=True) if one.start < cursor <= one.end), None)
         if last is not None and last.kind not in (*_NAME_TOKEN_KINDS, TokenKind.SYMBOL):
             return
         start = last.start if last is not None and last.kind in _NAME_TOKEN_KINDS else cursor
-        word, statement = sql[start:cursor], _statement_at(sql, start)
+        word, statement = sql[start:cursor], _statement_tokens_at(sql, start)
         before = [one.text for one in statement if one.start < start]
         if not before:
             yield from _complete_keywords(_STATEMENT_KEYWORDS, word)
             return
-        tables = self._query_names(_TABLES_SQL)
-        used = _used_tables([one for one in statement if one.start != start], tables)
+        tables = self._fetch_completion_names(_TABLES_SQL)
+        used = _tables_named_in_statement([one for one in statement if one.start != start], tables)
         if before[-1].upper() in _KEYWORDS_BEFORE_TABLE or "".join(before[-2:]).lower() == "main.":
             yield from _complete_names(tables, word, "table")
         elif before[-1] == ".":
             if table := used.get(_unquote_name("".join(before[-2:-1])).lower()):
-                yield from _complete_names(self._query_names(_COLUMNS_SQL, table), word, "column")
+                yield from _complete_names(self._fetch_completion_names(_COLUMNS_SQL, table), word, "column")
         else:
             named = list(dict.fromkeys(used.values()))[:MAX_LOOKUP_TABLES]
-            columns = [name for table in named for name in self._query_names(_COLUMNS_SQL, table)]
+            columns = [name for table in named for name in self._fetch_completion_names(_COLUMNS_SQL, table)]
             yield from _complete_names(
-                dict.fromkeys(columns) if named else self._query_names(_ALL_COLUMNS_SQL), word, "column"
+                dict.fromkeys(columns) if named else self._fetch_completion_names(_ALL_COLUMNS_SQL),
+                word,
+                "column",
             )
             if word:
                 yield from _complete_names(tables, word, "table")
                 yield from _complete_keywords(sorted(apsw.keywords), word)
 
-    def _query_names(self, sql: str, *parameters: str) -> list[str]:
+    def _fetch_completion_names(self, sql: str, *parameters: str) -> list[str]:
         """Run a query for table or column names and return them.
 
         An error gives no names, so typing is not disturbed.
         """
         try:
-            statement = self._database().prepare(OwnSql(f"{sql} LIMIT {MAX_LOOKUP_NAMES}")).bind(*parameters)
-            return [str(name) for (name,) in statement.raw(timeout=LOOKUP_SECONDS)]
+            statement = (
+                self._get_database()
+                .prepare(InternalSqlText(f"{sql} LIMIT {MAX_LOOKUP_NAMES}"))
+                .bind(*parameters)
+            )
+            return [str(name) for (name,) in statement.raw(timeout=NAME_LOOKUP_TIMEOUT_SECONDS)]
         except Error:
             return []
 
 
-def _statement_at(sql: str, offset: int) -> list[Token]:
+def _statement_tokens_at(sql: str, offset: int) -> list[Token]:
     """Return the tokens of the SQL statement that contains the character at `offset`."""
     found: list[Token] = []
     for token in tokens(sql):
@@ -130,7 +137,7 @@ def _statement_at(sql: str, offset: int) -> list[Token]:
     return found
 
 
-def _used_tables(statement: Sequence[Token], tables: Iterable[str]) -> dict[str, str]:
+def _tables_named_in_statement(statement: Sequence[Token], tables: Iterable[str]) -> dict[str, str]:
     """Return the tables that a statement names, by their lower-case names and aliases."""
     known = {table.lower(): table for table in tables}
     words = [_unquote_name(one.text).lower() if one.kind in _NAME_TOKEN_KINDS else "" for one in statement]
@@ -166,4 +173,4 @@ def _unquote_name(name: str) -> str:
 
 def _quoted_if_needed(name: str) -> str:
     is_bare = name.isidentifier() and name.upper() not in apsw.keywords
-    return name if is_bare else quoted(name)
+    return name if is_bare else quote_identifier(name)

@@ -9,9 +9,9 @@ from typing import Final, cast
 
 from raylite.actors.platform.machine import boottime
 from raylite.policies.errors import ConstraintError, Error, StatementError, TransactionLost
-from raylite.policies.query import Answer, OwnSql, Value, from_failure
+from raylite.policies.query import Answer, InternalSqlText, Value, error_from_failure
 from raylite.policies.session import ALWAYS_PRIMARY
-from raylite.policies.sql.tokens import main_keyword
+from raylite.policies.sql.tokens import statement_keyword
 from raylite.router.client.sync import Database
 from raylite.router.dbapi import errors as dbapi_errors
 from raylite.router.dbapi.connection import Connection, Cursor
@@ -47,34 +47,38 @@ class ShellConnection:
 
     Attributes:
         database: The database.
-        lost: Why raylite rolled back the transaction that the user has not ended yet, if it is known.
+        transaction_lost_error: Why raylite rolled back the transaction that the user has not ended yet, if it is known.
     """
 
     def __init__(self, database: Database) -> None:
         self.database = database
         session = database.with_session(ALWAYS_PRIMARY)
-        self._asker = cast("SessionAsker", session._asker)
+        self._session_query_sender = cast("SessionAsker", session._asker)
         self._connection = Connection(session, isolation_level=None)
-        self.lost: TransactionLost | None = None
-        self._began: float | None = None
+        self.transaction_lost_error: TransactionLost | None = None
+        self._transaction_started_at: float | None = None
         self._idle_since = 0.0
         self._interrupt_outcome = InterruptOutcome.CANCELLED
 
     @property
-    def state(self) -> TransactionState:
+    def transaction_state(self) -> TransactionState:
         """The state of the transaction. An expired transaction is lost even if the primary has not said so yet."""
-        if self._began is None:
+        if self._transaction_started_at is None:
             return TransactionState.NONE
         return (
-            TransactionState.LOST if self.lost or self.seconds_until_rollback <= 0 else TransactionState.OPEN
+            TransactionState.LOST
+            if self.transaction_lost_error or self.seconds_until_rollback <= 0
+            else TransactionState.OPEN
         )
 
     @property
     def seconds_until_rollback(self) -> float:
         """The time until the primary rolls the open transaction back, if no further statement runs."""
-        config = self._asker.config
+        config = self._session_query_sender.config
         idle_until = self._idle_since + config.transaction_idle_seconds
-        return min(idle_until, (self._began or 0.0) + config.transaction_seconds) - boottime()
+        return (
+            min(idle_until, (self._transaction_started_at or 0.0) + config.transaction_seconds) - boottime()
+        )
 
     @property
     def timeout(self) -> float:
@@ -83,62 +87,66 @@ class ShellConnection:
 
     @timeout.setter
     def timeout(self, seconds: float) -> None:
-        self._connection.timeout = min(max(seconds, 1.0), self._asker.config.max_query_seconds)
+        self._connection.timeout = min(max(seconds, 1.0), self._session_query_sender.config.max_query_seconds)
 
     @contextmanager
     def execute(self, sql: str, parameters: Sequence[Value] = ()) -> Generator[Cursor]:
         """Run a statement and yield its cursor. Failures, also while fetching, raise raylite's own errors."""
-        keyword = main_keyword(sql)
-        if (lost := self.lost) is not None and keyword != "ROLLBACK":
+        keyword = statement_keyword(sql)
+        if (lost := self.transaction_lost_error) is not None and keyword != "ROLLBACK":
             if keyword in ("COMMIT", "END"):
                 self.roll_back()
             raise lost.with_traceback(None)
         commits = (
-            keyword in _COMMIT_KEYWORDS if self._began is not None else keyword not in _NON_WRITING_KEYWORDS
+            keyword in _COMMIT_KEYWORDS
+            if self._transaction_started_at is not None
+            else keyword not in _NON_WRITING_KEYWORDS
         )
         try:
             with self._connection.cursor() as cursor:
-                with self.record_on_interrupt(InterruptOutcome.UNKNOWN) if commits else nullcontext():
+                with self.record_outcome_on_interrupt(InterruptOutcome.UNKNOWN) if commits else nullcontext():
                     cursor.execute(sql, parameters)
                 with (
                     nullcontext()
                     if keyword in _NON_WRITING_KEYWORDS
-                    else self.record_on_interrupt(InterruptOutcome.FINISHED)
+                    else self.record_outcome_on_interrupt(InterruptOutcome.FINISHED)
                 ):
                     yield cursor
         except dbapi_errors.Error as error:
             cause = error.__cause__ if isinstance(error.__cause__, Error) else StatementError(error.message)
             if isinstance(cause, TransactionLost):
-                self.lost = cause
+                self.transaction_lost_error = cause
             elif (
                 isinstance(cause, ConstraintError) and keyword in _COMMIT_KEYWORDS
             ):  # SQLite would keep it open
-                self.lost = TransactionLost(self.database.name, "the commit violated a deferred constraint")
+                self.transaction_lost_error = TransactionLost(
+                    self.database.name, "the commit violated a deferred constraint"
+                )
             raise cause from None
         finally:
-            self._track_transaction()
+            self._update_transaction_state()
 
     def rows(self, sql: str, *parameters: Value) -> list[tuple[Value, ...]]:
         """Run a query that the shell itself needs, such as the one for `.tables`, and return all its rows."""
-        with self.execute(OwnSql(sql), parameters) as cursor:
+        with self.execute(InternalSqlText(sql), parameters) as cursor:
             return cursor.fetchall()
 
     @contextmanager
-    def record_on_interrupt(self, outcome: InterruptOutcome) -> Generator[None]:
+    def record_outcome_on_interrupt(self, outcome: InterruptOutcome) -> Generator[None]:
         """If Ctrl-C interrupts the `with` block, remember `outcome` as what happened to the interrupted statement.
 
         `await_cancellation` reports it later.
         """
-        self._asker.abandoned = None
+        self._session_query_sender.abandoned = None
         try:
             yield
         except KeyboardInterrupt:
             self._interrupt_outcome = outcome
             raise
 
-    def check_transaction(self) -> None:
+    def detect_lost_transaction(self) -> None:
         """After an error, run a trivial query to detect whether the open transaction was rolled back."""
-        if self._began is not None and self.lost is None:
+        if self._transaction_started_at is not None and self.transaction_lost_error is None:
             with suppress(Error):
                 self.rows("SELECT 1")
 
@@ -150,28 +158,28 @@ class ShellConnection:
                 self.rows("SELECT 1")  # a session's next query waits for the outcome of the previous one
         except KeyboardInterrupt:
             return outcome
-        return self._outcome_of_write() if outcome is InterruptOutcome.UNKNOWN else outcome
+        return self._outcome_of_interrupted_write() if outcome is InterruptOutcome.UNKNOWN else outcome
 
-    def _outcome_of_write(self) -> InterruptOutcome:
-        reply = self._asker.abandoned
+    def _outcome_of_interrupted_write(self) -> InterruptOutcome:
+        reply = self._session_query_sender.abandoned
         if reply is None or not reply.done() or reply.cancelled():
             return InterruptOutcome.UNKNOWN
         failure = reply.exception()
         if failure is None:
             if isinstance(answer := reply.result().answer, Answer):
                 return InterruptOutcome.COMMITTED
-            failure = from_failure(answer)
+            failure = error_from_failure(answer)
         is_known = isinstance(failure, Error) and not failure.may_have_applied
         return InterruptOutcome.ROLLED_BACK if is_known else InterruptOutcome.UNKNOWN
 
     def roll_back(self) -> None:
         """Roll back the transaction, if there is one."""
         self._connection.rollback()
-        self._track_transaction()
+        self._update_transaction_state()
 
-    def _track_transaction(self) -> None:
+    def _update_transaction_state(self) -> None:
         self._idle_since = boottime()
         if not self._connection.in_transaction:
-            self._began = self.lost = None
-        elif self._began is None:
-            self._began = self._idle_since
+            self._transaction_started_at = self.transaction_lost_error = None
+        elif self._transaction_started_at is None:
+            self._transaction_started_at = self._idle_since

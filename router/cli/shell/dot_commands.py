@@ -20,12 +20,12 @@ from rich.cells import cell_len
 
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
-from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
+from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.policies.sql.tokens import statement_end
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.progress import transfer_progress
 from raylite.router.cli.printing.rendering import OUTPUT_MODES
-from raylite.router.cli.printing.wording import counted
+from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.shell import printer
 from raylite.router.cli.shell.connection import InterruptOutcome, ShellConnection, TransactionState
 from raylite.router.cli.shell.script import read_lines
@@ -38,9 +38,9 @@ F = TypeVar("F", bound=Callable[..., None])
 _LINE_WIDTH: Final = 80
 _ON_WORDS: Final = ("on", "yes", "true", "1")
 _OFF_WORDS: Final = ("off", "no", "false", "0")
-_SWITCH_COMPLETIONS: Final = ("on", "off")
+_ON_OFF_COMPLETIONS: Final = ("on", "off")
 _MODE_ALIASES: Final = {"box": "table", "qbox": "table", "column": "table", "columns": "table", "tabs": "tsv"}
-_USER_OBJECT_CONDITION: Final = f"name NOT LIKE 'sqlite~_%' ESCAPE '~' AND {NOT_VECTOR_OBJECT_SQL}"
+_USER_OBJECT_CONDITION_SQL: Final = f"name NOT LIKE 'sqlite~_%' ESCAPE '~' AND {EXCLUDE_VECTOR_OBJECTS_SQL}"
 
 
 class ShellState(Protocol):
@@ -48,11 +48,11 @@ class ShellState(Protocol):
 
     connection: ShellConnection
     output: printer.Printer
-    status: int
+    exit_status: int
     has_quit: bool
     stops_on_error: bool
-    shows_counts: bool
-    shows_time: bool
+    shows_row_counts: bool
+    shows_run_time: bool
 
     def run_script(self, lines: Iterable[str], source: str) -> None:
         """Run the statements and commands of a file."""
@@ -71,13 +71,13 @@ class DotCommand:
     """A dot command, such as `.tables`. Its function takes the shell and the arguments, and has the help as docstring.
 
     Attributes:
-        operands: For each argument, its kind or its possible values.
+        argument_completions: For each argument, its kind or its possible values.
     """
 
     name: str
     usage: str
     function: Callable[..., None]
-    operands: Sequence[ArgumentKind | Sequence[str]]
+    argument_completions: Sequence[ArgumentKind | Sequence[str]]
 
     @property
     def description(self) -> str:
@@ -91,14 +91,16 @@ class DotCommand:
 
 
 COMMANDS: Final[dict[str, DotCommand]] = {}
-_ALIASES: Final = {".exit": ".quit", ".indices": ".indexes", ".save": ".backup", ".h": ".help"}
+_COMMAND_ALIASES: Final = {".exit": ".quit", ".indices": ".indexes", ".save": ".backup", ".h": ".help"}
 
 
 def find_command(name: str) -> DotCommand:
     """Return the command with this name or unique prefix. Raise `ParameterError` if there is none."""
-    if found := COMMANDS.get(_ALIASES.get(name, name)):
+    if found := COMMANDS.get(_COMMAND_ALIASES.get(name, name)):
         return found
-    matches = sorted({_ALIASES.get(one, one) for one in (*COMMANDS, *_ALIASES) if one.startswith(name)})
+    matches = sorted(
+        {_COMMAND_ALIASES.get(one, one) for one in (*COMMANDS, *_COMMAND_ALIASES) if one.startswith(name)}
+    )
     if len(matches) == 1:
         return COMMANDS[matches[0]]
     similar = matches if name != "." and matches else get_close_matches(name, COMMANDS, 1, 0.7)
@@ -139,52 +141,55 @@ def _usage_error(name: str) -> ParameterError:
 
 
 @_register_command(".tables [PATTERN]", ArgumentKind.TABLE)
-def _tables(shell: ShellState, pattern: str = "%") -> None:
+def _list_tables(shell: ShellState, pattern: str = "%") -> None:
     """List the tables and views.
 
     PATTERN is a LIKE pattern, such as order%.
     """
-    sql = f"SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {_USER_OBJECT_CONDITION} AND name LIKE ?"
+    sql = (
+        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND "
+        f"{_USER_OBJECT_CONDITION_SQL} AND name LIKE ?"
+    )
     _print_names(shell, [str(name) for (name,) in shell.connection.rows(f"{sql} ORDER BY name", pattern)])
 
 
 @_register_command(".schema [PATTERN]", ArgumentKind.TABLE)
-def _schema(shell: ShellState, pattern: str = "%") -> None:
+def _show_schema(shell: ShellState, pattern: str = "%") -> None:
     """Show the CREATE statements.
 
     PATTERN is a LIKE pattern. A table is shown with its indexes and triggers.
     """
     sql = (
-        f"SELECT sql FROM sqlite_schema WHERE {_USER_OBJECT_CONDITION} AND "
+        f"SELECT sql FROM sqlite_schema WHERE {_USER_OBJECT_CONDITION_SQL} AND "
         "(tbl_name LIKE ?1 OR name LIKE ?1) ORDER BY rowid"
     )
     for text in [str(row[0]) for row in shell.connection.rows(sql, pattern)]:
         # The stored text of a view can end in a comment, which would hide the semicolon.
         ended = (f"{text}{end}" for end in (";", "\n;", "*/;"))
-        shell.output.text(f"{next((one for one in ended if statement_end(one)), text)}\n")
+        shell.output.print_text(f"{next((one for one in ended if statement_end(one)), text)}\n")
 
 
 @_register_command(".indexes [PATTERN]", ArgumentKind.TABLE)
-def _indexes(shell: ShellState, pattern: str = "%") -> None:
+def _list_indexes(shell: ShellState, pattern: str = "%") -> None:
     """List the indexes.
 
     PATTERN is a LIKE pattern for the names of their tables.
     """
     sql = (
         "SELECT name FROM sqlite_schema WHERE type = 'index' AND "
-        f"{NOT_VECTOR_OBJECT_SQL} AND tbl_name LIKE ? ORDER BY name"
+        f"{EXCLUDE_VECTOR_OBJECTS_SQL} AND tbl_name LIKE ? ORDER BY name"
     )
     _print_names(shell, [str(name) for (name,) in shell.connection.rows(sql, pattern)])
 
 
 @_register_command(".databases")
-def _databases(shell: ShellState) -> None:
+def _list_databases(shell: ShellState) -> None:
     """List the databases."""
     _print_names(shell, api.list_databases())
 
 
 @_register_command(".open NAME")
-def _open(shell: ShellState, name: str) -> None:
+def _open_database(shell: ShellState, name: str) -> None:
     """Switch to another database."""
     _database_outside_transaction(shell, ".open")
     previous = shell.connection
@@ -200,14 +205,14 @@ def _print_names(shell: ShellState, names: Sequence[str]) -> None:
     height = max(1, -(-len(shown) // columns))
     rows = zip_longest(*(shown[top : top + height] for top in range(0, len(shown), height)), fillvalue="")
     lines = ("".join(name + " " * (width - cell_len(name)) for name in row).rstrip() for row in rows)
-    shell.output.text("".join(f"{line}\n" for line in lines))
+    shell.output.print_text("".join(f"{line}\n" for line in lines))
 
 
 # Files
 
 
 @_register_command(".read FILE", ArgumentKind.FILE)
-def _read(shell: ShellState, file: str) -> None:
+def _run_script_file(shell: ShellState, file: str) -> None:
     """Run the SQL and dot commands in a file.
 
     The statements run as if you had typed them. To apply a dump, use .import, which is atomic and much faster.
@@ -217,7 +222,7 @@ def _read(shell: ShellState, file: str) -> None:
 
 
 @_register_command(".import FILE [TABLE]", ArgumentKind.FILE, ArgumentKind.TABLE)
-def _import(shell: ShellState, *arguments: str) -> None:
+def _import_file(shell: ShellState, *arguments: str) -> None:
     """Import a dump, or load a data file into TABLE.
 
     Without TABLE, the file is an SQL dump or a SQLite file. With TABLE, it is CSV, TSV, JSON, JSON Lines or Parquet,
@@ -233,25 +238,25 @@ def _import(shell: ShellState, *arguments: str) -> None:
     database, path = _database_outside_transaction(shell, ".import"), _parse_file_path(operands[0])
     notes: Sequence[str] = ()
     with (
-        shell.connection.record_on_interrupt(InterruptOutcome.UNKNOWN),
+        shell.connection.record_outcome_on_interrupt(InterruptOutcome.UNKNOWN),
         transfer_progress("Importing") as progress,
     ):
         if len(operands) == 1:
             imported = database.import_file(path, progress=progress)
-            done = f"{counted(imported.changes, 'row')} changed"
+            done = f"{count_with_noun(imported.changes, 'row')} changed"
         else:
             kind = "csv" if "--csv" in arguments else None
             header = "--no-header" not in arguments
             loaded = database.load(operands[1], path, kind=kind, header=header, progress=progress)
-            notes, done = loaded.notes, f"{counted(loaded.rows, 'row')} loaded into {loaded.table}"
+            notes, done = loaded.notes, f"{count_with_noun(loaded.rows, 'row')} loaded into {loaded.table}"
     for remark in notes:
         printer.warn(remark)
-    if shell.shows_counts:
-        printer.note(f"({done})")
+    if shell.shows_row_counts:
+        printer.print_note(f"({done})")
 
 
 @_register_command(".dump [TABLE]...", ArgumentKind.TABLE)
-def _dump(shell: ShellState, *tables: str) -> None:
+def _dump_sql(shell: ShellState, *tables: str) -> None:
     """Print the database or some tables as SQL."""
     database = _database_outside_transaction(shell, ".dump")
     with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
@@ -260,11 +265,11 @@ def _dump(shell: ShellState, *tables: str) -> None:
             database.export(path, tables=tables, progress=progress)
         with path.open(encoding="utf-8", newline="") as dump:
             while lines := dump.readlines(1 << 16):
-                shell.output.text("".join(lines))
+                shell.output.print_text("".join(lines))
 
 
 @_register_command(".backup FILE", ArgumentKind.FILE)
-def _backup(shell: ShellState, file: str) -> None:
+def _save_sqlite_file(shell: ShellState, file: str) -> None:
     """Save the database as a SQLite file."""
     database = _database_outside_transaction(shell, ".backup")
     with transfer_progress(f"Exporting {database.name}") as progress:
@@ -272,21 +277,21 @@ def _backup(shell: ShellState, file: str) -> None:
 
 
 @_register_command(".output [FILE]", ArgumentKind.FILE)
-def _output(shell: ShellState, file: str = "stdout") -> None:
+def _redirect_output(shell: ShellState, file: str = "stdout") -> None:
     """Write results to a file, or stop doing so.
 
     An existing file is overwritten. Without FILE, results go to standard output again.
     """
-    shell.output.redirect(None if file == "stdout" else _parse_file_path(file))
+    shell.output.redirect_output(None if file == "stdout" else _parse_file_path(file))
 
 
 @_register_command(".once FILE", ArgumentKind.FILE)
-def _once(shell: ShellState, file: str) -> None:
+def _redirect_next_result(shell: ShellState, file: str) -> None:
     """Write the next result to a file.
 
     An existing file is overwritten.
     """
-    shell.output.redirect(_parse_file_path(file), once=True)
+    shell.output.redirect_output(_parse_file_path(file), once=True)
 
 
 def _parse_file_path(file: str) -> Path:
@@ -302,7 +307,7 @@ def _database_outside_transaction(shell: ShellState, name: str) -> Database:
 
     The dot command `name` would otherwise miss the transaction's writes, or wait for the transaction.
     """
-    if shell.connection.state is not TransactionState.NONE:
+    if shell.connection.transaction_state is not TransactionState.NONE:
         raise NotAllowed(f"{name} inside a transaction", "Enter COMMIT; or ROLLBACK; first.")
     return shell.connection.database
 
@@ -311,49 +316,49 @@ def _database_outside_transaction(shell: ShellState, name: str) -> Database:
 
 
 @_register_command(".mode [MODE]", tuple(OUTPUT_MODES))
-def _mode(shell: ShellState, mode: str = "") -> None:
+def _set_output_mode(shell: ShellState, mode: str = "") -> None:
     """Set or show the format of results."""
     wanted = _MODE_ALIASES.get(mode, mode)
     if not mode:
-        shell.output.text(f"{shell.output.mode}\n")
+        shell.output.print_text(f"{shell.output.output_mode}\n")
     elif wanted in OUTPUT_MODES:
-        shell.output.mode = wanted
+        shell.output.output_mode = wanted
     else:
         raise ParameterError(f"unknown mode {mode}", f"Use one of: {', '.join(OUTPUT_MODES)}.")
 
 
-@_register_command(".headers on|off", _SWITCH_COMPLETIONS)
-def _headers(shell: ShellState, switch: str) -> None:
+@_register_command(".headers on|off", _ON_OFF_COMPLETIONS)
+def _set_headers(shell: ShellState, switch: str) -> None:
     """Print the column names above results."""
-    shell.output.headers = _is_on(switch, ".headers")
+    shell.output.shows_headers = _parse_on_off(switch, ".headers")
 
 
 @_register_command(".nullvalue TEXT")
-def _nullvalue(shell: ShellState, text: str) -> None:
+def _set_null_text(shell: ShellState, text: str) -> None:
     """Print TEXT in place of NULL."""
-    shell.output.null = text
+    shell.output.null_text = text
 
 
 @_register_command(".separator TEXT")
-def _separator(shell: ShellState, text: str) -> None:
+def _set_separator(shell: ShellState, text: str) -> None:
     """Set the separator of values in the mode list."""
     shell.output.separator = text.replace("\\t", "\t")
 
 
-@_register_command(".changes on|off", _SWITCH_COMPLETIONS)
-def _changes(shell: ShellState, switch: str) -> None:
+@_register_command(".changes on|off", _ON_OFF_COMPLETIONS)
+def _set_row_count_display(shell: ShellState, switch: str) -> None:
     """Show how many rows were returned or changed."""
-    shell.shows_counts = _is_on(switch, ".changes")
+    shell.shows_row_counts = _parse_on_off(switch, ".changes")
 
 
-@_register_command(".timer on|off", _SWITCH_COMPLETIONS)
-def _timer(shell: ShellState, switch: str) -> None:
+@_register_command(".timer on|off", _ON_OFF_COMPLETIONS)
+def _set_timer(shell: ShellState, switch: str) -> None:
     """Show how long each statement took."""
-    shell.shows_time = _is_on(switch, ".timer")
+    shell.shows_run_time = _parse_on_off(switch, ".timer")
 
 
 @_register_command(".timeout MILLISECONDS")
-def _timeout(shell: ShellState, milliseconds: str) -> None:
+def _set_statement_timeout(shell: ShellState, milliseconds: str) -> None:
     """Set the time limit for each statement.
 
     The limit covers both waiting and running. It is at least one second, and at most the setting max_query_seconds.
@@ -363,13 +368,13 @@ def _timeout(shell: ShellState, milliseconds: str) -> None:
     shell.connection.timeout = float(milliseconds) / 1000
 
 
-@_register_command(".bail on|off", _SWITCH_COMPLETIONS)
-def _bail(shell: ShellState, switch: str) -> None:
+@_register_command(".bail on|off", _ON_OFF_COMPLETIONS)
+def _set_stop_on_error(shell: ShellState, switch: str) -> None:
     """Stop a script at its first error (default: on)."""
-    shell.stops_on_error = _is_on(switch, ".bail")
+    shell.stops_on_error = _parse_on_off(switch, ".bail")
 
 
-def _is_on(switch: str, name: str) -> bool:
+def _parse_on_off(switch: str, name: str) -> bool:
     if switch.lower() not in (*_ON_WORDS, *_OFF_WORDS):
         raise _usage_error(name)
     return switch.lower() in _ON_WORDS
@@ -379,13 +384,13 @@ def _is_on(switch: str, name: str) -> bool:
 
 
 @_register_command(".print [TEXT]...")
-def _print(shell: ShellState, *words: str) -> None:
+def _print_text(shell: ShellState, *words: str) -> None:
     """Print a line of text."""
-    shell.output.text(f"{' '.join(words)}\n")
+    shell.output.print_text(f"{' '.join(words)}\n")
 
 
 @_register_command(".help [COMMAND]")
-def _help(shell: ShellState, name: str = "") -> None:
+def _show_help(shell: ShellState, name: str = "") -> None:
     """List the commands, or describe one."""
     if not name:
         width = max(len(one.usage) for one in COMMANDS.values())
@@ -395,17 +400,17 @@ def _help(shell: ShellState, name: str = "") -> None:
         command = find_command(f".{name.removeprefix('.')}")
         paragraphs = command.description.split("\n\n")
         lines = [command.usage, *(f"\n{textwrap.fill(one, _LINE_WIDTH - 1)}" for one in paragraphs)]
-        if command.function is _mode:
+        if command.function is _set_output_mode:
             lines.append("")
             for mode, description in OUTPUT_MODES.items():
                 lines.append(
                     textwrap.fill(f"{mode:10}{description}", _LINE_WIDTH - 1, subsequent_indent=" " * 10)
                 )
-    shell.output.text("".join(f"{line}\n" for line in lines))
+    shell.output.print_text("".join(f"{line}\n" for line in lines))
 
 
 @_register_command(".quit [STATUS]")
-def _quit(shell: ShellState, status: str = "") -> None:
+def _quit_shell(shell: ShellState, status: str = "") -> None:
     """Exit, and roll back an open transaction.
 
     STATUS is the exit status, from 0 to 255. The command .exit does the same.
@@ -413,5 +418,5 @@ def _quit(shell: ShellState, status: str = "") -> None:
     if status:
         if status not in map(str, range(256)):
             raise _usage_error(".quit")
-        shell.status = int(status)
+        shell.exit_status = int(status)
     shell.has_quit = True

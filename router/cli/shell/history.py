@@ -14,7 +14,7 @@ from typing import Final
 
 from prompt_toolkit.history import History
 
-KEPT_ENTRIES: Final = 1000
+MAX_HISTORY_ENTRIES: Final = 1000
 MAX_ENTRY_CHARACTERS: Final = 20_000
 """The length of the longest entry that is saved in the history."""
 _OWNER_ONLY_MODE: Final = 0o600
@@ -28,7 +28,7 @@ def history_path() -> Path | None:
     return Path(state, "raylite", "shell_history")
 
 
-class PrivateHistory(History):
+class OwnerOnlyHistoryFile(History):
     """The shell's input history, in a file that several shells can append to.
 
     An entry that starts with a space is not saved.
@@ -38,7 +38,7 @@ class PrivateHistory(History):
 
     def __init__(self, path: Path | None, warn: Callable[[str], None]) -> None:
         super().__init__()
-        self._path, self._warn = path, warn
+        self._path, self._print_warning = path, warn
         self._loaded_entries: list[str] = []
         if path is not None:
             try:
@@ -55,19 +55,19 @@ class PrivateHistory(History):
         if self._path is None or string.startswith(" ") or len(string) > MAX_ENTRY_CHARACTERS:
             return
         try:
-            with open(self._path, "ab", opener=_open_private) as file:
+            with open(self._path, "ab", opener=_open_owner_only) as file:
                 file.write(f"{json.dumps(string)}\n".encode())
         except OSError as error:
             self._stop_saving(error)
 
     def _stop_saving(self, error: OSError) -> None:
-        self._warn(
+        self._print_warning(
             f"Warning: the history is not saved, because {self._path} cannot be used: {error.strerror}."
         )
         self._path = None
 
 
-def _open_private(path: str | Path, flags: int) -> int:
+def _open_owner_only(path: str | Path, flags: int) -> int:
     descriptor = os.open(path, flags, _OWNER_ONLY_MODE)
     try:
         if stat.S_ISREG(os.fstat(descriptor).st_mode):  # the path may be /dev/null
@@ -79,15 +79,15 @@ def _open_private(path: str | Path, flags: int) -> int:
 
 
 def _load_history(path: Path) -> list[str]:
-    """Return the last `KEPT_ENTRIES` entries of the history file, oldest first.
+    """Return the last `MAX_HISTORY_ENTRIES` entries of the history file, oldest first.
 
     Once the file has twice as many entries, the older ones are removed from it.
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with open(path, "a+b", opener=_open_private) as file:
+    with open(path, "a+b", opener=_open_owner_only) as file:
         file.seek(0)
-        lines = deque(file, 2 * KEPT_ENTRIES)
-    newest = list(lines)[-KEPT_ENTRIES:]
+        lines = deque(file, 2 * MAX_HISTORY_ENTRIES)
+    newest = list(lines)[-MAX_HISTORY_ENTRIES:]
     if len(lines) == lines.maxlen:
         target = path.resolve()
         with tempfile.NamedTemporaryFile(dir=target.parent, prefix=target.name, delete=False) as trimmed:

@@ -14,17 +14,17 @@ from raylite.policies.sql.tokens import is_empty_sql
 from raylite.router.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.rendering import Row
-from raylite.router.cli.printing.wording import counted
+from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.shell import dot_commands, printer
 from raylite.router.cli.shell.connection import ShellConnection, TransactionState
 from raylite.router.cli.shell.printer import Printer
-from raylite.router.cli.shell.script import ScriptEntry, entries, split_at_line_feeds
+from raylite.router.cli.shell.script import ScriptEntry, split_at_line_feeds, split_script
 
 EXIT_INTERRUPTED: Final = 130
 """The exit status of a script after Ctrl-C, as shells report a process that SIGINT has ended."""
 MAX_SCRIPT_DEPTH: Final = 25
-_FETCH_ROWS: Final = 100
-_CONTEXT_CHARACTERS: Final = 35
+_ROWS_PER_FETCH: Final = 100
+_ERROR_CONTEXT_CHARACTERS: Final = 35
 """The length of the SQL that is shown on each side of a syntax error."""
 
 
@@ -45,8 +45,8 @@ class ShellInterpreter:
 
     def __init__(self, connection: ShellConnection, output: Printer, *, is_interactive: bool) -> None:
         self.connection, self.output, self._is_interactive = connection, output, is_interactive
-        self.status, self.has_quit = 0, False
-        self.stops_on_error, self.shows_counts, self.shows_time = True, is_interactive, False
+        self.exit_status, self.has_quit = 0, False
+        self.stops_on_error, self.shows_row_counts, self.shows_run_time = True, is_interactive, False
         self._script_depth = 0
 
     def run(self, lines: Iterable[str], source: str = "") -> None:
@@ -56,16 +56,16 @@ class ShellInterpreter:
         except _ScriptStopped as stopped:
             self.has_quit = not self._is_interactive
             if str(stopped):
-                printer.note("No later statement was run.")
+                printer.print_note("No later statement was run.")
         except KeyboardInterrupt:
             self.has_quit = not self._is_interactive
             self._set_failure_status(EXIT_INTERRUPTED)
-            printer.end_line()
-            was_lost = self.connection.lost is not None
+            printer.start_line_after_interrupt()
+            was_lost = self.connection.transaction_lost_error is not None
             printer.warn(self.connection.await_cancellation().value)
             self._report_lost_transaction(was_known=was_lost)
 
-    def run_text(self, text: str) -> None:
+    def run_typed_input(self, text: str) -> None:
         """Run input that the user has typed or pasted. Errors have a line number if it has several statements."""
         lines = split_at_line_feeds(text.strip())
         self.run(lines, "the input" if len(lines) > 1 and ";" in "".join(lines[:-1]) else "")
@@ -78,15 +78,15 @@ class ShellInterpreter:
             )
         self._script_depth += 1
         try:
-            for entry in entries(lines):
-                if not self._run_entry(entry, source) and self.stops_on_error:
+            for entry in split_script(lines):
+                if not self._run_statement_or_command(entry, source) and self.stops_on_error:
                     raise _ScriptStopped(source)
                 if self.has_quit:
                     return
         except (Error, OSError) as error:  # the rest of the script cannot be read
             if isinstance(error, BrokenPipeError):
                 raise
-            self._report(error, f"Error in {source}" if source else "Error")
+            self._report_error(error, f"Error in {source}" if source else "Error")
             if self.stops_on_error:
                 raise _ScriptStopped(source) from None
         finally:
@@ -94,18 +94,18 @@ class ShellInterpreter:
 
     def close(self) -> None:
         """Roll back an open transaction, which is an error in a script, and close the output file."""
-        state = self.connection.state
+        state = self.connection.transaction_state
         self.connection.roll_back()
-        self.output.redirect(None)
+        self.output.redirect_output(None)
         if state is not TransactionState.NONE:
             printer.warn(
                 "The transaction had no COMMIT, so it was rolled back. None of its writes were applied."
             )
             self._set_failure_status(EXIT_INVALID_REQUEST)
 
-    def _run_entry(self, entry: ScriptEntry, source: str) -> bool:
+    def _run_statement_or_command(self, entry: ScriptEntry, source: str) -> bool:
         """Run a statement or dot command, and return whether it succeeded."""
-        was_lost = self.connection.lost is not None
+        was_lost = self.connection.transaction_lost_error is not None
         try:
             if entry.is_dot_command:
                 dot_commands.run(self, entry.text)
@@ -114,56 +114,58 @@ class ShellInterpreter:
         except BrokenPipeError:
             raise
         except (Error, OSError) as error:
-            self._report(error, f"Error at line {entry.line} of {source}" if source else "Error", entry)
-            self.connection.check_transaction()
+            self._report_error(error, f"Error at line {entry.line} of {source}" if source else "Error", entry)
+            self.connection.detect_lost_transaction()
             self._report_lost_transaction(was_known=was_lost or isinstance(error, TransactionLost))
             return False
         finally:
-            self.output.end_command()
+            self.output.end_one_time_redirect()
         return True
 
     def _run_statement(self, sql: str) -> None:
         began = time.monotonic()
         with self.connection.execute(sql) as cursor:
             columns = [column[0] for column in cursor.description or ()]
-            batches: Iterator[list[Row]] = iter(lambda: cursor.fetchmany(_FETCH_ROWS), [])
+            batches: Iterator[list[Row]] = iter(lambda: cursor.fetchmany(_ROWS_PER_FETCH), [])
             returned = self.output.rows(columns, chain.from_iterable(batches))
             changed = cursor.rowcount
         facts = []
-        if self.shows_counts and changed >= 0:
-            facts.append(f"{counted(changed, 'row')} changed")
-        elif self.shows_counts and columns:
-            facts.append(counted(returned, "row"))
-        if self.shows_time:
+        if self.shows_row_counts and changed >= 0:
+            facts.append(f"{count_with_noun(changed, 'row')} changed")
+        elif self.shows_row_counts and columns:
+            facts.append(count_with_noun(returned, "row"))
+        if self.shows_run_time:
             facts.append(f"{1000 * (time.monotonic() - began):,.1f} ms")
         if facts:
-            printer.note(f"({', '.join(facts)})")
+            printer.print_note(f"({', '.join(facts)})")
 
-    def _report(self, error: Error | OSError, heading: str, entry: ScriptEntry | None = None) -> None:
+    def _report_error(self, error: Error | OSError, heading: str, entry: ScriptEntry | None = None) -> None:
         self._set_failure_status(EXIT_INVALID_REQUEST if isinstance(error, Invalid) else EXIT_FAILED)
         if isinstance(error, OSError):
             subject = f"{error.filename}: " if error.filename else ""
-            printer.error(f"{heading}: {subject}{error.strerror or error}")
+            printer.print_error(f"{heading}: {subject}{error.strerror or error}")
         elif isinstance(error, TransactionLost):
-            printer.error(f"{heading}: {self._describe_lost_transaction(error)}")
+            printer.print_error(f"{heading}: {self._describe_lost_transaction(error)}")
         elif isinstance(error, StatementError) and entry is not None and not entry.is_dot_command:
-            printer.error(f"{heading}: {error.message}", _format_error_position(entry.text, error.offset))
+            printer.print_error(
+                f"{heading}: {error.message}", _format_error_position(entry.text, error.offset)
+            )
         else:
-            printer.error(f"{heading}: {error}")
+            printer.print_error(f"{heading}: {error}")
 
     def _report_lost_transaction(self, *, was_known: bool) -> None:
-        if self.connection.lost is not None and not was_known:
-            printer.warn(self._describe_lost_transaction(self.connection.lost))
+        if self.connection.transaction_lost_error is not None and not was_known:
+            printer.warn(self._describe_lost_transaction(self.connection.transaction_lost_error))
 
     def _describe_lost_transaction(self, loss: TransactionLost) -> str:
         advice = loss.advice
-        if self._is_interactive and self.connection.state is not TransactionState.NONE:
+        if self._is_interactive and self.connection.transaction_state is not TransactionState.NONE:
             advice = "Enter ROLLBACK; and then run the whole transaction again."
         return f"The transaction was rolled back ({loss.reason}). {loss.outcome} {advice}"
 
     def _set_failure_status(self, status: int) -> None:
         if not self._is_interactive:
-            self.status = self.status or status
+            self.exit_status = self.exit_status or status
 
 
 def _format_error_position(sql: str, offset: int) -> str:
@@ -171,6 +173,8 @@ def _format_error_position(sql: str, offset: int) -> str:
     if offset < 0:
         return ""
     before = sql.encode(errors="replace")[:offset].decode(errors="ignore")
-    left = escape(before.rpartition("\n")[2][-_CONTEXT_CHARACTERS:].replace("\t", " "))
-    right = escape(sql[len(before) :].partition("\n")[0][:_CONTEXT_CHARACTERS].rstrip().replace("\t", " "))
+    left = escape(before.rpartition("\n")[2][-_ERROR_CONTEXT_CHARACTERS:].replace("\t", " "))
+    right = escape(
+        sql[len(before) :].partition("\n")[0][:_ERROR_CONTEXT_CHARACTERS].rstrip().replace("\t", " ")
+    )
     return f"\n  {left}{right}\n  {' ' * cell_len(left)}^"

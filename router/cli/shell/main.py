@@ -24,9 +24,9 @@ def run(database: Database, stdout: IO[str], commands: Sequence[str], mode: str)
         elif commands:
             for command in commands:
                 if not shell.has_quit:
-                    shell.run_text(command)
+                    shell.run_typed_input(command)
         elif sys.stdin is not None:
             shell.run(read_lines(sys.stdin.buffer), "standard input")
     finally:
         shell.close()
-    return shell.status
+    return shell.exit_status

@@ -20,17 +20,17 @@ class Printer:
     """Prints the shell's query results in the format that dot commands such as `.mode` have set.
 
     Attributes:
-        mode: A key of `rendering.OUTPUT_MODES`.
-        headers: Whether results start with the column names.
-        null: The text that replaces NULL, or None for the mode's own form.
+        output_mode: A key of `rendering.OUTPUT_MODES`.
+        shows_headers: Whether results start with the column names.
+        null_text: The text that replaces NULL, or None for the mode's own form.
         separator: The text between the values in the mode `list`.
     """
 
     def __init__(self, stdout: IO[str], mode: str) -> None:
         self._stdout = self._file = stdout
-        self.mode, self.headers = mode, True
-        self._is_redirected_once = self._has_printed = False
-        self.null: str | None = None
+        self.output_mode, self.shows_headers = mode, True
+        self._is_one_time_redirect = self._has_printed_since_redirect = False
+        self.null_text: str | None = None
         self.separator = "|"
 
     @property
@@ -40,24 +40,24 @@ class Printer:
 
     def rows(self, columns: Sequence[str], rows: Iterable[Row]) -> int:
         """Print rows as they arrive, and return their number."""
-        self._has_printed |= bool(columns)
+        self._has_printed_since_redirect |= bool(columns)
         return render(
             columns,
             rows,
             self._file,
-            self.mode,
-            headers=self.headers,
-            null=self.null,
+            self.output_mode,
+            headers=self.shows_headers,
+            null=self.null_text,
             separator=self.separator,
         )
 
-    def text(self, text: str) -> None:
+    def print_text(self, text: str) -> None:
         """Print text such as SQL. Only a terminal gets control characters escaped, so that a file stays valid SQL."""
-        self._has_printed = True
+        self._has_printed_since_redirect = True
         self._file.write(_escape_for_terminal(text) if self.is_terminal else text)
         self._file.flush()
 
-    def redirect(self, path: Path | None, *, once: bool = False) -> None:
+    def redirect_output(self, path: Path | None, *, once: bool = False) -> None:
         """Send the results to a new file, or to standard output if the path is None.
 
         With `once`, the file is closed after the next command that prints a result.
@@ -66,18 +66,18 @@ class Printer:
         if path is not None:
             file = path.open("w", encoding="utf-8", errors="backslashreplace", newline="")
         previous, self._file = self._file, file
-        self._is_redirected_once, self._has_printed = once, False
+        self._is_one_time_redirect, self._has_printed_since_redirect = once, False
         if previous is not self._stdout:
             with suppress(OSError):  # every write was flushed, so its failure has been reported
                 previous.close()
 
-    def end_command(self) -> None:
+    def end_one_time_redirect(self) -> None:
         """Switch back to standard output if the file of `.once` has received its result."""
-        if self._is_redirected_once and self._has_printed:
-            self.redirect(None)
+        if self._is_one_time_redirect and self._has_printed_since_redirect:
+            self.redirect_output(None)
 
 
-def note(text: str) -> None:
+def print_note(text: str) -> None:
     """Print an informational message, such as a row count, on standard error."""
     click.secho(_wrap_message(text), err=True, dim=True)
 
@@ -87,7 +87,7 @@ def warn(text: str) -> None:
     click.secho(_wrap_message(text), err=True, fg="yellow")
 
 
-def error(text: str, excerpt: str = "") -> None:
+def print_error(text: str, excerpt: str = "") -> None:
     """Print an error message with its first word highlighted. The lines of `excerpt` follow without wrapping."""
     first, space, rest = _wrap_message(text).partition(" ")
     click.echo(
@@ -95,7 +95,7 @@ def error(text: str, excerpt: str = "") -> None:
     )
 
 
-def end_line() -> None:
+def start_line_after_interrupt() -> None:
     """Start a new line after a terminal has echoed "^C"."""
     if sys.stderr.isatty():
         click.echo(err=True)

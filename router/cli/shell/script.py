@@ -10,9 +10,9 @@ from raylite.policies import limits
 from raylite.policies.errors import Invalid, LimitExceeded, ParameterError
 from raylite.policies.sql.tokens import TokenKind, is_empty_sql, statement_end, tokens, tokens_of_kinds
 
-_MAY_END_STATEMENT: Final = re.compile(r";\s*+(?:--|/\*|\Z)")
+_POSSIBLE_STATEMENT_END_PATTERN: Final = re.compile(r";\s*+(?:--|/\*|\Z)")
 """Matches a line that may end a statement. Other lines are not parsed, so a long statement is not rescanned."""
-_TEXT_AFTER_CR: Final = re.compile(r"\r[ \t]*+\S", re.ASCII)
+_TEXT_AFTER_CARRIAGE_RETURN: Final = re.compile(r"\r[ \t]*+\S", re.ASCII)
 _USE_IMPORT_ADVICE: Final = "`raylite import` reads large files, SQLite files, gzip and UTF-16."
 
 
@@ -32,7 +32,7 @@ class ScriptEntry(NamedTuple):
     is_complete: bool = True
 
 
-def entries(lines: Iterable[str]) -> Iterator[ScriptEntry]:
+def split_script(lines: Iterable[str]) -> Iterator[ScriptEntry]:
     """Yield the SQL statements and dot commands in `lines`, which must include their line endings.
 
     A dot command is recognized only on a line between statements.
@@ -49,10 +49,10 @@ def entries(lines: Iterable[str]) -> Iterator[ScriptEntry]:
                 yield ScriptEntry(line.strip(), number, is_dot_command=True)
                 continue
         pending += line
-        if _TEXT_AFTER_CR.search(line):
-            _check_comments(pending, number)
-        if _MAY_END_STATEMENT.search(line) or len(pending) > limits.SQL_BYTES:
-            pending, first = yield from _complete_statements(pending, first)
+        if _TEXT_AFTER_CARRIAGE_RETURN.search(line):
+            _reject_comments_ending_in_cr(pending, number)
+        if _POSSIBLE_STATEMENT_END_PATTERN.search(line) or len(pending) > limits.SQL_BYTES:
+            pending, first = yield from _split_off_complete_statements(pending, first)
         if len(pending) > limits.SQL_BYTES:
             raise LimitExceeded(
                 f"the statement at line {first}",
@@ -63,7 +63,7 @@ def entries(lines: Iterable[str]) -> Iterator[ScriptEntry]:
             )
         if is_empty_sql(pending) and statement_end(f"{pending}\n;") is not None:  # no comment is open
             pending = ""
-    pending, first = yield from _complete_statements(pending, first)
+    pending, first = yield from _split_off_complete_statements(pending, first)
     if pending:
         yield _statement_entry(pending, first)._replace(is_complete=False)
 
@@ -89,7 +89,7 @@ def read_lines(file: IO[bytes]) -> Iterator[str]:
 def is_complete(text: str) -> bool:
     """Return whether the text ends outside any statement or comment, so that the shell can run it."""
     try:
-        return all(entry.is_complete for entry in entries(split_at_line_feeds(text)))
+        return all(entry.is_complete for entry in split_script(split_at_line_feeds(text)))
     except Invalid:  # running the text reports the error
         return True
 
@@ -99,7 +99,7 @@ def split_at_line_feeds(text: str) -> list[str]:
     return re.findall(r"[^\n]*\n|[^\n]+", text)
 
 
-def _complete_statements(sql: str, line: int) -> Generator[ScriptEntry, None, tuple[str, int]]:
+def _split_off_complete_statements(sql: str, line: int) -> Generator[ScriptEntry, None, tuple[str, int]]:
     """Yield the complete statements of `sql`, which starts at `line`. Return the remaining text and its line number."""
     start = 0
     while (end := statement_end(sql, start)) is not None:
@@ -110,10 +110,10 @@ def _complete_statements(sql: str, line: int) -> Generator[ScriptEntry, None, tu
     return sql[start:], line
 
 
-def _check_comments(sql: str, line: int) -> None:
+def _reject_comments_ending_in_cr(sql: str, line: int) -> None:
     """Reject a `--` comment that hides the lines after it. SQLite ends such a comment only at a line feed."""
     comments = (comment.text for comment in tokens_of_kinds(sql, TokenKind.COMMENT))
-    if any(text.startswith("--") and _TEXT_AFTER_CR.search(text) for text in comments):
+    if any(text.startswith("--") and _TEXT_AFTER_CARRIAGE_RETURN.search(text) for text in comments):
         raise ParameterError(
             f"line {line} has a comment that ends in a bare carriage return",
             "Convert the line ends to LF or CRLF.",

@@ -20,15 +20,19 @@ from raylite.policies.sql.tokens import TokenKind, tokens
 from raylite.router.cli.shell import printer
 from raylite.router.cli.shell.completion import ShellCompleter
 from raylite.router.cli.shell.connection import TransactionState
-from raylite.router.cli.shell.history import PrivateHistory, history_path
+from raylite.router.cli.shell.history import OwnerOnlyHistoryFile, history_path
 from raylite.router.cli.shell.interpreter import ShellInterpreter
 from raylite.router.cli.shell.script import is_complete
 
-_PROMPT_MARKS: Final = {TransactionState.NONE: "", TransactionState.OPEN: "*", TransactionState.LOST: "!"}
-_DOTLESS_COMMANDS: Final = {"exit": ".quit", "quit": ".quit", "help": ".help"}
-_REFRESH_SECONDS: Final = 0.5
+_PROMPT_MARKS_BY_TRANSACTION_STATE: Final = {
+    TransactionState.NONE: "",
+    TransactionState.OPEN: "*",
+    TransactionState.LOST: "!",
+}
+_DOT_COMMANDS_BY_BARE_WORD: Final = {"exit": ".quit", "quit": ".quit", "help": ".help"}
+_STATUS_LINE_REFRESH_SECONDS: Final = 0.5
 # The named colors follow the terminal's theme, whether it is light or dark.
-_STYLE: Final = Style.from_dict(
+_PROMPT_STYLE: Final = Style.from_dict(
     {
         "prompt": "bold",
         "sql-keyword": "ansicyan",
@@ -42,30 +46,33 @@ _STYLE: Final = Style.from_dict(
 
 def run_prompt_loop(shell: ShellInterpreter, screen: TextIO) -> None:
     """Prompt for commands on `screen` and run them, until `.quit` or Ctrl-D."""
-    printer.note(
+    printer.print_note(
         f"Connected to {shell.connection.database.name}. End SQL with a semicolon. Enter .help for help."
     )
     session: PromptSession[str] = PromptSession(
-        lambda: f"{shell.connection.database.name}{_PROMPT_MARKS[shell.connection.state]}> ",
+        lambda: (
+            f"{shell.connection.database.name}"
+            f"{_PROMPT_MARKS_BY_TRANSACTION_STATE[shell.connection.transaction_state]}> "
+        ),
         multiline=True,
         prompt_continuation=lambda width, _line, wraps: ("" if wraps else "...> "[-width:]).rjust(width),
         key_bindings=_key_bindings(),
-        history=PrivateHistory(history_path(), printer.warn),
+        history=OwnerOnlyHistoryFile(history_path(), printer.warn),
         completer=ShellCompleter(lambda: shell.connection.database),
         complete_while_typing=False,
         complete_in_thread=True,
         lexer=_SqlLexer(),
-        style=_STYLE,
+        style=_PROMPT_STYLE,
         output=create_output(screen),
     )
     while not shell.has_quit:
-        in_transaction = shell.connection.state is not TransactionState.NONE
+        in_transaction = shell.connection.transaction_state is not TransactionState.NONE
         session.bottom_toolbar = (lambda: _transaction_status_line(shell)) if in_transaction else None
         # The application reads its refresh interval when it starts, and an idle prompt needs no timer.
-        session.refresh_interval = _REFRESH_SECONDS if in_transaction else 0
+        session.refresh_interval = _STATUS_LINE_REFRESH_SECONDS if in_transaction else 0
         try:
             text = session.prompt()
-            shell.run_text(_as_dot_command(text) or text)
+            shell.run_typed_input(_as_dot_command(text) or text)
         except KeyboardInterrupt:
             continue
         except EOFError:
@@ -73,15 +80,15 @@ def run_prompt_loop(shell: ShellInterpreter, screen: TextIO) -> None:
 
 
 def _transaction_status_line(shell: ShellInterpreter) -> str:
-    if shell.connection.state is TransactionState.OPEN:
+    if shell.connection.transaction_state is TransactionState.OPEN:
         seconds = math.ceil(shell.connection.seconds_until_rollback)
         return f" Transaction open. Other writes wait. Automatic rollback in {seconds} s."
-    cause = "was rolled back" if shell.connection.lost else "timed out and was rolled back"
+    cause = "was rolled back" if shell.connection.transaction_lost_error else "timed out and was rolled back"
     return f" The transaction {cause}. Enter ROLLBACK; to continue."
 
 
 def _as_dot_command(text: str) -> str | None:
-    return _DOTLESS_COMMANDS.get(text.strip().removesuffix(";").lower())
+    return _DOT_COMMANDS_BY_BARE_WORD.get(text.strip().removesuffix(";").lower())
 
 
 def _key_bindings() -> KeyBindings:

@@ -14,8 +14,8 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.functions import add_functions
-from raylite.policies.sql.tokens import quoted
-from raylite.router.dbapi.parameters import null_parameters
+from raylite.policies.sql.tokens import quote_identifier
+from raylite.router.dbapi.parameters import null_for_each_parameter
 
 _EQUALITY_OPERATORS: Final = (apsw.SQLITE_INDEX_CONSTRAINT_EQ, apsw.SQLITE_INDEX_CONSTRAINT_IS)
 _RANGE_OPERATORS: Final = (
@@ -26,27 +26,27 @@ _MAX_INDEX_COLUMNS: Final = 3
 """The most columns in a suggested index. More columns help little, and slow down every write."""
 
 
-class _RecordingModule:
+class _IndexProbeModule:
     """A virtual table module that records the columns by which the query planner wants to search or sort."""
 
     def __init__(self) -> None:
-        self.candidates: dict[tuple[str, tuple[str, ...]], None] = {}
+        self.candidate_indexes: dict[tuple[str, tuple[str, ...]], None] = {}
         self._columns: dict[str, list[str]] = {}
 
     def Create(
         self, _connection: object, _module: str, _database: str, name: str, *columns: str
     ) -> tuple[str, Any]:
         """Declare a virtual table with these columns. SQLite calls this method."""
-        return f"CREATE TABLE x({', '.join(columns)})", _RecordingTable(
+        return f"CREATE TABLE x({', '.join(columns)})", _IndexProbeVirtualTable(
             self, name, [one[1:-1] for one in columns]
         )
 
     Connect = Create
 
 
-class _RecordingTable:
-    def __init__(self, module: _RecordingModule, name: str, columns: list[str]) -> None:
-        self._recorder, self._name, self._columns = module, name, columns
+class _IndexProbeVirtualTable:
+    def __init__(self, module: _IndexProbeModule, name: str, columns: list[str]) -> None:
+        self._probe_module, self._name, self._columns = module, name, columns
 
     def BestIndexObject(self, index_info: apsw.IndexInfo) -> bool:
         """Record as candidate indexes the columns by which SQLite's planner wants to search or sort this table."""
@@ -64,7 +64,7 @@ class _RecordingTable:
             columns = dict.fromkeys([*equal, *more])
             if columns and min(columns) >= 0:
                 names = tuple([self._columns[one] for one in columns][:_MAX_INDEX_COLUMNS])
-                self._recorder.candidates[self._name, names] = None
+                self._probe_module.candidate_indexes[self._name, names] = None
         return True
 
     def Disconnect(self) -> None:
@@ -78,7 +78,7 @@ def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> 
 
     `schema` has the name and SQL of every schema object, in the order of creation.
     """
-    module, made = _RecordingModule(), apsw.Connection(":memory:")
+    module, made = _IndexProbeModule(), apsw.Connection(":memory:")
     made.create_module("asked", module, use_bestindex_object=True)  # type: ignore[arg-type]  # only to be planned for
     plain, recording = typed_connection(apsw.Connection(":memory:")), typed_connection(made)
     add_functions(plain)
@@ -87,12 +87,15 @@ def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> 
         with suppress(apsw.Error):  # a virtual table's shadow tables already exist
             plain.execute(sql)
             columns = [str(row[1]) for row in plain.execute("SELECT * FROM pragma_table_info(?)", (name,))]
-            virtual = f"CREATE VIRTUAL TABLE {quoted(name)} USING asked({', '.join(map(quoted, columns))})"
+            virtual = (
+                f"CREATE VIRTUAL TABLE {quote_identifier(name)} USING "
+                f"asked({', '.join(map(quote_identifier, columns))})"
+            )
             recording.execute(virtual if " TABLE " in sql[:20].upper() else sql)
     for text in texts:
-        module.candidates.clear()
+        module.candidate_indexes.clear()
         _query_plan(recording, text)
-        longest_first = sorted(module.candidates, key=lambda one: -len(one[1]))
+        longest_first = sorted(module.candidate_indexes, key=lambda one: -len(one[1]))
         yield next(
             (one for one in map(_create_index_sql, longest_first) if _is_index_used(plain, text, one)), ""
         )
@@ -100,8 +103,8 @@ def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> 
 
 def _create_index_sql(candidates: tuple[str, tuple[str, ...]]) -> str:
     table, columns = candidates
-    name = quoted("_".join([table, *columns]))
-    return f"CREATE INDEX {name} ON {quoted(table)} ({', '.join(map(quoted, columns))})"
+    name = quote_identifier("_".join([table, *columns]))
+    return f"CREATE INDEX {name} ON {quote_identifier(table)} ({', '.join(map(quote_identifier, columns))})"
 
 
 def _is_index_used(plain: Connection, text: str, statement: str) -> bool:
@@ -118,6 +121,6 @@ def _is_index_used(plain: Connection, text: str, statement: str) -> bool:
 
 def _query_plan(connection: Connection, text: str) -> list[str]:
     with suppress(apsw.Error):
-        rows = connection.execute(f"EXPLAIN QUERY PLAN {text}", null_parameters(text))
+        rows = connection.execute(f"EXPLAIN QUERY PLAN {text}", null_for_each_parameter(text))
         return [str(row[-1]) for row in rows]
     return []

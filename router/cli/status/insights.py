@@ -12,17 +12,17 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cluster.ray_calls import call
-from raylite.actors.ports.rpc import remote
-from raylite.actors.service.service import Service
+from raylite.actors.ports.rpc import make_actor_proxy
+from raylite.actors.service.service import ActorService
 from raylite.policies.errors import Error
-from raylite.policies.query import OwnSql
+from raylite.policies.query import InternalSqlText
 from raylite.policies.status import StatementTotals
-from raylite.router.cli.printing.wording import INSIGHT_MEASURES
+from raylite.router.cli.printing.wording import QUERY_RANKING_MEASURES
 from raylite.router.cli.status.indexes import suggest_indexes
 from raylite.router.client import api
 from raylite.router.client.database import DatabaseInfo, running_actors
 from raylite.router.client.sync import Database
-from raylite.router.dbapi.parameters import null_parameters
+from raylite.router.dbapi.parameters import null_for_each_parameter
 from raylite.router.execution.background import background
 
 _SCHEMA_SQL: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
@@ -41,7 +41,9 @@ class QueryInsight(StatementTotals):
     index: str = ""
 
 
-def insights(name: str, by: str = INSIGHT_MEASURES[0], count: int = 50) -> list[QueryInsight]:
+def fetch_query_insights(
+    name: str, by: str = QUERY_RANKING_MEASURES[0], count: int = 50
+) -> list[QueryInsight]:
     """Return the database's most expensive queries, ranked by the measure `by`."""
     database = api.connect(name)
     return with_query_plans(
@@ -51,7 +53,7 @@ def insights(name: str, by: str = INSIGHT_MEASURES[0], count: int = 50) -> list[
 
 async def _fetch_statistics(info: DatabaseInfo) -> list[Mapping[str, StatementTotals]]:
     """Fetch the query statistics of the primary and of each replica that responds."""
-    asked = [remote(Service, call, one).insights() for one in running_actors(info)]
+    asked = [make_actor_proxy(ActorService, call, one).insights() for one in running_actors(info)]
     found = await asyncio.gather(*asked, return_exceptions=True)
     return [one for one in found if not isinstance(one, BaseException)]
 
@@ -67,7 +69,7 @@ def merge_statistics(
                 mine = found[text]
                 mine.text = text
                 mine.slowest_ms = max(mine.slowest_ms, one.slowest_ms)
-                for measure in INSIGHT_MEASURES:
+                for measure in QUERY_RANKING_MEASURES:
                     if measure != "slowest_ms":
                         setattr(mine, measure, getattr(mine, measure) + getattr(one, measure))
     return sorted(found.values(), key=attrgetter(by), reverse=True)[:count]
@@ -81,14 +83,16 @@ def with_query_plans(found: Iterable[QueryInsight], database: Database) -> list[
     plans = [msgspec.structs.replace(one, scans=_find_table_scans(one.text, database)) for one in found]
     scanning = [one for one in plans if one.scans]
     if scanning:
-        schema = [(str(name), str(sql)) for name, sql in database.prepare(OwnSql(_SCHEMA_SQL)).raw()]
+        schema = [(str(name), str(sql)) for name, sql in database.prepare(InternalSqlText(_SCHEMA_SQL)).raw()]
         for one, index in zip(scanning, suggest_indexes([one.text for one in scanning], schema), strict=True):
             one.index = index
     return plans
 
 
 def _find_table_scans(text: str, database: Database) -> tuple[str, ...]:
-    asked = database.prepare(OwnSql(f"EXPLAIN QUERY PLAN {text}")).bind(*null_parameters(text))
+    asked = database.prepare(InternalSqlText(f"EXPLAIN QUERY PLAN {text}")).bind(
+        *null_for_each_parameter(text)
+    )
     with suppress(Error):
         plan = [str(row[-1]) for row in asked.raw()]
         return tuple([one for one in plan if " AUTOMATIC " in one or _is_table_scan(one)])

@@ -5,20 +5,22 @@ from __future__ import annotations
 from rich.text import Text
 
 from raylite.policies.placement.node_report import HeldNode, NodeReport
-from raylite.router.cli.printing.wording import counted, printable_line
+from raylite.router.cli.printing.wording import count_with_noun, printable_line
 
 
-def node_lines(report: NodeReport) -> list[Text]:
+def format_node_report(report: NodeReport) -> list[Text]:
     """Return the lines of `raylite status` that list the Ray nodes that raylite uses, with warnings and hints.
 
     A cluster of one node is listed only if the node has a warning.
     """
     lines: list[Text] = []
     if report.unused or len(report.held) > 1 or any(node.warning for node in report.held):
-        total = counted(len(report.held) + report.unused, "node")
+        total = count_with_noun(len(report.held) + report.unused, "node")
         lines.append(Text(f"raylite holds {len(report.held):,} of {total}:"))
         for node in report.held:
-            lines.append(Text(f"  {_node_label(node)}: {node.reason}, {counted(len(node.actors), 'actor')}"))
+            lines.append(
+                Text(f"  {_node_label(node)}: {node.reason}, {count_with_noun(len(node.actors), 'actor')}")
+            )
             if node.warning:
                 lines.append(Text(f"    {node.warning}", style="yellow"))
     return [*lines, *map(Text, report.hints)]

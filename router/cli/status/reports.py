@@ -22,21 +22,21 @@ from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli.lifecycle.cluster import RecoveredDatabase, RecoveredSystem
 from raylite.router.cli.printing.escaping import escape
-from raylite.router.cli.printing.output import format_readable, label, print_json, table
+from raylite.router.cli.printing.output import format_readable, label_for_json_key, print_json, table
 from raylite.router.cli.printing.progress import console
 from raylite.router.cli.printing.wording import (
     ACTOR_COLUMN_HELP,
-    counted,
+    count_with_noun,
     describe_fault_tolerance,
     describe_head_loss,
     describe_missing_actor,
+    describe_primary_placement,
+    describe_restarts,
     printable_line,
-    restart_lines,
-    runs_in,
 )
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.insights import QueryInsight
-from raylite.router.cli.status.node_lines import node_lines
+from raylite.router.cli.status.node_lines import format_node_report
 from raylite.router.client.database import DatabaseInfo, build_database_info, running_actors
 
 _MAX_SQL_CHARACTERS = 200
@@ -44,7 +44,7 @@ _MAX_SQL_CHARACTERS = 200
 _LOST_WRITES_NOTICE: Final = "Any writes that were acknowledged after the recovered bookmark are lost."
 
 
-def databases(
+def print_databases(
     entries: Sequence[DatabaseEntry],
     *,
     as_json: bool,
@@ -57,7 +57,7 @@ def databases(
         row: dict[str, object] = {"name": one.name, "id": one.database_id, "primary": one.region}
         if not as_json:
             row["replicas"] = [f"{region}*" if region in one.on_demand else region for region in one.replicas]
-            row["runs_in"] = runs_in(one.host, asleep=one.asleep)
+            row["runs_in"] = describe_primary_placement(one.host, asleep=one.asleep)
         else:
             row |= {"replicas": list(one.replicas), "asleep": one.asleep}
             if detailed:
@@ -68,7 +68,7 @@ def databases(
         return
     # Names must stay whole, because the next page starts after one.
     shown = Table(
-        *(Column(label(key), overflow="fold") for key in rows[0]),
+        *(Column(label_for_json_key(key), overflow="fold") for key in rows[0]),
         box=None,
         pad_edge=False,
         padding=(0, 1, 0, 0),
@@ -76,11 +76,11 @@ def databases(
     for row in rows:
         shown.add_row(*map(format_readable, row.values()))
     console.print(shown)
-    if any(one.on_demand for one in entries):
+    if any(one.on_demand_regions for one in entries):
         console.print("* The replica starts at the first session read in its region.")
 
 
-def info(found: DatabaseInfo, starting: Collection[str], *, as_json: bool) -> None:
+def print_database_info(found: DatabaseInfo, starting: Collection[str], *, as_json: bool) -> None:
     """Print one database and its actors. `starting` has the actors that are not expected to respond yet."""
     if as_json:
         print_json(msgspec.to_builtins(found))
@@ -102,14 +102,14 @@ def info(found: DatabaseInfo, starting: Collection[str], *, as_json: bool) -> No
     if found.on_demand:
         regions = ", ".join(found.on_demand)
         console.print(f"Replicas that start at the first session read: {regions}")
-    console.print(actors(found.actors))
+    console.print(render_actor_table(found.actors))
     answering = {one.actor for one in found.actors}
     for one in running_actors(found):
         if one not in answering:
             console.print(describe_missing_actor(one, starting), style="" if one in starting else "red")
 
 
-def insights(found: Sequence[QueryInsight], *, as_json: bool) -> None:
+def print_query_insights(found: Sequence[QueryInsight], *, as_json: bool) -> None:
     """Print one row for each query, followed by its table scans and a suggested index."""
     if as_json:
         print_json(found)
@@ -132,11 +132,11 @@ def insights(found: Sequence[QueryInsight], *, as_json: bool) -> None:
     console.print(shown)
 
 
-def queries(found: Sequence[QueryInFlight], *, as_json: bool) -> None:
+def print_running_queries(found: Sequence[QueryInFlight], *, as_json: bool) -> None:
     """Print one row for each running query."""
     rows = [
         {
-            "id": f"{one.number:x}" if one.number else "",
+            "id": f"{one.query_id:x}" if one.query_id else "",
             "seconds": round(one.seconds, 1),
             "actor": one.actor,
             "sql": one.sql if as_json else _format_statement(one.sql),
@@ -156,7 +156,7 @@ def _format_statement(sql: str) -> str:
     )
 
 
-def system(found: SystemStatus, *, as_json: bool) -> None:
+def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
     """Print the system's problems, actors and fault tolerance."""
     if as_json:
         print_json({key: value for key, value in msgspec.to_builtins(found).items() if key != "guests"})
@@ -165,7 +165,7 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
         console.print(
             describe_missing_actor(actor, found.starting), style="" if actor in found.starting else "bold red"
         )
-    console.print(actors(found.actors, found.homes, console.width))
+    console.print(render_actor_table(found.actors, found.homes, console.width))
     if hosts := [one for one in found.actors if one.role == "host"]:
         guests, capacity = sum(one.databases for one in hosts), sum(one.capacity for one in hosts)
         console.print(f"Primaries and replicas in hosts: {guests:,} of at most {capacity:,}")
@@ -173,14 +173,14 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
         console.print(f"Databases in hosts (not listed above): {found.hosted:,}")
     if found.asleep:
         console.print(f"Hibernating databases (not listed above): {found.asleep:,}")
-    for line in node_lines(found.nodes):
+    for line in format_node_report(found.nodes):
         console.print(line)
     for drain in found.drains:
         console.print(Text(f"Node {drain.node[:8]} is {printable_line(drain.summary)}"))
     if found.settings:
         changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
         console.print(f"Changed settings: {changed}")
-    for restart in restart_lines(found.restarts, time.time()):
+    for restart in describe_restarts(found.restarts, time.time()):
         console.print(Text(printable_line(restart), style="yellow"))
     console.print(describe_fault_tolerance(found.tolerated_nodes))
     for effect in describe_head_loss(found.head, found.tolerated_nodes):
@@ -192,13 +192,13 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
         )
 
 
-def replaced(found: Mapping[str, str], *, as_json: bool) -> None:
+def print_replaced_followers(found: Mapping[str, str], *, as_json: bool) -> None:
     """Print the new follower of each database in which a follower was replaced."""
     rows = [{"database": name, "follower": one} for name, one in found.items()]
     table(rows, as_json=as_json, empty="No followers needed to be moved.")
 
 
-def recovered(found: RecoveredSystem, *, as_json: bool) -> None:
+def print_recovered_system(found: RecoveredSystem, *, as_json: bool) -> None:
     """Print the point up to which each database was recovered, and any databases that only cold storage has."""
     if as_json:
         print_json(msgspec.to_builtins(found))
@@ -213,9 +213,9 @@ def recovered(found: RecoveredSystem, *, as_json: bool) -> None:
         )
 
 
-def rebuilt(found: RebuiltDatabase, *, as_json: bool) -> None:
+def print_rebuilt_database(found: RebuiltDatabase, *, as_json: bool) -> None:
     """Print the point up to which one database of a running system was rebuilt."""
-    one = RecoveredDatabase.of(found)
+    one = RecoveredDatabase.from_rebuilt_database(found)
     if as_json:
         print_json(msgspec.to_builtins(one))
         return
@@ -223,7 +223,7 @@ def rebuilt(found: RebuiltDatabase, *, as_json: bool) -> None:
     console.print(_LOST_WRITES_NOTICE)
 
 
-def actors(
+def render_actor_table(
     statuses: Sequence[ActorStatus],
     homes: Mapping[str, ActorLocation] = MappingProxyType({}),
     width: int = 80,
@@ -235,12 +235,12 @@ def actors(
     """
     is_wide = bool(homes) and width >= _WIDE_TERMINAL_WIDTH
     explained = [name.replace(" ", "\n") for name in ACTOR_COLUMN_HELP]
-    names = ("actor", "region", "pid", "state", *explained, *(_WIDE_COLUMNS if is_wide else ()))
+    names = ("actor", "region", "pid", "state", *explained, *(_WIDE_TERMINAL_COLUMNS if is_wide else ()))
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
     for name in names:
         table.add_column(name, overflow="fold", no_wrap=name != "actor")
     for one in statuses:
-        state = counted(one.databases, "guest") if one.role == "host" else one.state
+        state = count_with_noun(one.databases, "guest") if one.role == "host" else one.state
         cells = [
             one.actor, one.region, str(one.pid), state, _short_bookmark(one.bookmark),
             _format_lag(one.lag_ms), f"{one.wal_bytes / 1e6:.1f}" if one.bookmark or one.wal_bytes else "",
@@ -256,16 +256,16 @@ def actors(
     return Group(*(Text(line, style="red") for line in trouble), table)
 
 
-_WIDE_COLUMNS = ("node", "uptime", "size")
+_WIDE_TERMINAL_COLUMNS = ("node", "uptime", "size")
 _WIDE_TERMINAL_WIDTH = 110
-_PRECISE_LAG_MS = 1000
+_MAX_LAG_MS_WITH_DECIMALS = 1000
 """The replication lag from which decimals are omitted, so that the table fits 80 columns."""
 
 
 def _format_lag(milliseconds: float | None) -> str:
     if milliseconds is None:
         return ""
-    return f"{milliseconds:.1f}" if milliseconds < _PRECISE_LAG_MS else f"{milliseconds:.0f}"
+    return f"{milliseconds:.1f}" if milliseconds < _MAX_LAG_MS_WITH_DECIMALS else f"{milliseconds:.0f}"
 
 
 def _short_bookmark(bookmark: str) -> str:

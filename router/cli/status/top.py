@@ -17,25 +17,25 @@ from rich.table import Table
 from rich.text import Text
 
 from raylite.policies.errors import Error
-from raylite.policies.hosting import HOST_PREFIX
+from raylite.policies.hosting import HOST_NAME_PREFIX
 from raylite.policies.patterns import matches_pattern
-from raylite.policies.status import ActorStatus, with_current_lag
-from raylite.policies.system import REGISTRY, database_of
+from raylite.policies.status import ActorStatus, with_zero_lag_if_caught_up
+from raylite.policies.system import REGISTRY_ACTOR_NAME, database_of_actor
 from raylite.router.cli.printing.progress import console
 from raylite.router.cli.printing.wording import (
-    counted,
+    count_with_noun,
     describe_missing_actor,
+    fault_tolerance_summary,
     printable_line,
-    tolerance_summary,
 )
 from raylite.router.cli.status.keyboard import watch_quit_key
 
 if TYPE_CHECKING:
     from raylite.router.cli.session import SystemStatus
 
-_FIXED_LINES = 7
+_NON_DATA_SCREEN_LINES = 7
 """The number of lines that `raylite top` reserves for headings and notes, and cannot use for databases or problems."""
-_NOTE_WIDTH = 80
+_NOTE_WRAP_WIDTH = 80
 """The width to which `raylite top` wraps its fault tolerance note. It is fixed, so the line count never varies."""
 LOAD_COLUMN_HELP: Final = {
     "database": "The name of the database. "
@@ -51,7 +51,7 @@ LOAD_COLUMN_HELP: Final = {
     "max lag (ms)": "The replication lag of the slowest replica. 0 if all replicas have caught up.",
 }
 """The `--help` text for the columns of `raylite top`, by column name."""
-_HEADERS: Final = (
+_LOAD_COLUMN_HEADERS: Final = (
     "queries\nper s", "% from\nreplicas", "latency\n(ms)", "rows\nread/s", "rows\nwritten/s", "failed\nper s",
     "max lag\n(ms)",
 )  # fmt: skip
@@ -69,11 +69,11 @@ class ActorRates(msgspec.Struct, frozen=True):
     database: str
     region: str
     role: str
-    queries: float
+    queries_per_second: float
     seconds: float
-    read: float
-    written: float
-    failed: float
+    rows_read_per_second: float
+    rows_written_per_second: float
+    failures_per_second: float
     lag_ms: float
     host: str = ""
 
@@ -82,7 +82,7 @@ class DatabaseLoad(msgspec.Struct):
     """The queries, rows and failures per second of one database, summed over its primary and replicas.
 
     Attributes:
-        replica_share: The fraction of the queries that replicas served.
+        replica_query_fraction: The fraction of the queries that replicas served.
         seconds: The mean latency of a query.
         lag_ms: The lag of the slowest replica.
         host: The host of the primary, or "" if the primary is a dedicated actor.
@@ -90,12 +90,12 @@ class DatabaseLoad(msgspec.Struct):
 
     database: str
     region: str = ""
-    queries: float = 0.0
-    replica_share: float = 0.0
+    queries_per_second: float = 0.0
+    replica_query_fraction: float = 0.0
     seconds: float = 0.0
-    read: float = 0.0
-    written: float = 0.0
-    failed: float = 0.0
+    rows_read_per_second: float = 0.0
+    rows_written_per_second: float = 0.0
+    failures_per_second: float = 0.0
     lag_ms: float = 0.0
     host: str = ""
 
@@ -110,7 +110,7 @@ def actor_rates(
     earlier = {(one.actor, one.pid): one.work for one in before}
     found: list[ActorRates] = []
     for one in now:
-        if one.role in ("primary", "replica", "host") and one.actor != REGISTRY:
+        if one.role in ("primary", "replica", "host") and one.actor != REGISTRY_ACTOR_NAME:
             old, new = earlier.get((one.actor, one.pid), one.work), one.work
             if (
                 new.queries < old.queries or new.refused < old.refused
@@ -121,7 +121,10 @@ def actor_rates(
                 new.rows_written - old.rows_written, new.errors - old.errors + new.refused - old.refused,
             )  # fmt: skip
             queries, seconds, read, written, failed = (max(0, count) / elapsed for count in did)
-            name, lag_ms = one.actor if one.role == "host" else database_of(one.actor), one.lag_ms or 0.0
+            name, lag_ms = (
+                one.actor if one.role == "host" else database_of_actor(one.actor),
+                one.lag_ms or 0.0,
+            )
             found.append(
                 ActorRates(name, one.region, one.role, queries, seconds, read, written, failed, lag_ms, host)
             )
@@ -134,7 +137,7 @@ def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> lis
     Of the primaries and replicas that run in hosts, only the sampled ones are included.
     """
     everything = chain(now.actors, *now.guests.values())  # a replica's primary may run in another host
-    current = {(one.actor, one.pid): one for one in with_current_lag(everything)}
+    current = {(one.actor, one.pid): one for one in with_zero_lag_if_caught_up(everything)}
     found = actor_rates(before.actors, (current[one.actor, one.pid] for one in now.actors), elapsed)
     for host, guests in now.guests.items():
         found += actor_rates(
@@ -143,9 +146,9 @@ def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> lis
     return found
 
 
-def total_queries(found: Iterable[ActorRates]) -> float:
+def total_queries_per_second(found: Iterable[ActorRates]) -> float:
     """Return the queries per second of the whole system. Hosted primaries and replicas count only in their host."""
-    return sum(one.queries for one in found if not one.host)
+    return sum(one.queries_per_second for one in found if not one.host)
 
 
 def database_loads(found: Iterable[ActorRates]) -> list[DatabaseLoad]:
@@ -153,20 +156,23 @@ def database_loads(found: Iterable[ActorRates]) -> list[DatabaseLoad]:
     by_database: dict[str, DatabaseLoad] = {}
     for one in found:
         load = by_database.setdefault(one.database, DatabaseLoad(one.database))
-        load.queries += one.queries
+        load.queries_per_second += one.queries_per_second
         load.seconds += one.seconds
-        load.read += one.read
-        load.written += one.written
-        load.failed += one.failed
+        load.rows_read_per_second += one.rows_read_per_second
+        load.rows_written_per_second += one.rows_written_per_second
+        load.failures_per_second += one.failures_per_second
         load.lag_ms = max(load.lag_ms, one.lag_ms)
         if one.role == "replica":
-            load.replica_share += one.queries
+            load.replica_query_fraction += one.queries_per_second
         else:
             load.region, load.host = one.region, one.host
     for load in by_database.values():
-        if load.queries:
-            load.replica_share, load.seconds = load.replica_share / load.queries, load.seconds / load.queries
-    return sorted(by_database.values(), key=lambda one: (-one.queries, one.database))
+        if load.queries_per_second:
+            load.replica_query_fraction, load.seconds = (
+                load.replica_query_fraction / load.queries_per_second,
+                load.seconds / load.queries_per_second,
+            )
+    return sorted(by_database.values(), key=lambda one: (-one.queries_per_second, one.database))
 
 
 def render_top(
@@ -184,24 +190,26 @@ def render_top(
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
     table.add_column("database", overflow="ellipsis")  # this column shrinks to fit the others
     table.add_column("primary", no_wrap=True)
-    for name in _HEADERS:
+    for name in _LOAD_COLUMN_HEADERS:
         table.add_column(name, justify="right", no_wrap=True)
-    free_rows = max(1, height - _FIXED_LINES - len(lines))
-    hosts = [one for one in busiest if one.database.startswith(HOST_PREFIX)][: free_rows // 2]
+    free_rows = max(1, height - _NON_DATA_SCREEN_LINES - len(lines))
+    hosts = [one for one in busiest if one.database.startswith(HOST_NAME_PREFIX)][: free_rows // 2]
     databases = [
         one
         for one in busiest
-        if not one.database.startswith(HOST_PREFIX) and matches_pattern(one.database, pattern)
+        if not one.database.startswith(HOST_NAME_PREFIX) and matches_pattern(one.database, pattern)
     ]
     for one in (*hosts, *databases)[:free_rows]:
-        replica_share = "" if one in hosts else f"{one.replica_share:.0%}"
+        replica_share = "" if one in hosts else f"{one.replica_query_fraction:.0%}"
         table.add_row(
-            one.database, one.host or one.region, f"{one.queries:.1f}", replica_share, f"{1000 * one.seconds:.2f}",
-            f"{one.read:.0f}", f"{one.written:.0f}", f"{one.failed:.1f}", f"{one.lag_ms:.1f}",
+            one.database, one.host or one.region, f"{one.queries_per_second:.1f}", replica_share,
+            f"{1000 * one.seconds:.2f}",
+            f"{one.rows_read_per_second:.0f}", f"{one.rows_written_per_second:.0f}",
+            f"{one.failures_per_second:.1f}", f"{one.lag_ms:.1f}",
         )  # fmt: skip
-    inventory = f"{counted(system.databases, 'database')} ({system.asleep:,} hibernating)"
+    inventory = f"{count_with_noun(system.databases, 'database')} ({system.asleep:,} hibernating)"
     head = f"{time.strftime('%X')}  {total:.0f} queries/s, {inventory}"
-    notes = textwrap.wrap(tolerance_summary(system.tolerated_nodes, system.head), _NOTE_WIDTH)
+    notes = textwrap.wrap(fault_tolerance_summary(system.tolerated_nodes, system.head), _NOTE_WRAP_WIDTH)
     return Group(_unwrapped_line(head), *lines, *map(_unwrapped_line, notes), "", table)
 
 
@@ -209,7 +217,7 @@ def _unwrapped_line(text: str, style: str = "") -> Text:
     return Text(text, style, overflow="ellipsis", no_wrap=True)
 
 
-def watch(fetch_status: Callable[[], SystemStatus], seconds: float, pattern: str = "") -> None:
+def run_live_view(fetch_status: Callable[[], SystemStatus], seconds: float, pattern: str = "") -> None:
     """Redraw `raylite top` until the user presses `q` or Ctrl-C. If the output is not a terminal, print one screen."""
     before, began = fetch_status(), time.monotonic()
     with (
@@ -227,7 +235,9 @@ def watch(fetch_status: Callable[[], SystemStatus], seconds: float, pattern: str
                 continue
             found = system_rates(before, now, at - began)
             live.update(
-                render_top(now, database_loads(found), console.height, total_queries(found), pattern),
+                render_top(
+                    now, database_loads(found), console.height, total_queries_per_second(found), pattern
+                ),
                 refresh=True,
             )
             if not console.is_terminal:

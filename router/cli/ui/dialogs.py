@@ -12,9 +12,9 @@ from nicegui import ui
 
 from raylite.policies.errors import Error
 from raylite.policies.query import Value
-from raylite.router.cli.ui.parts import FIELD_PROPS, show_problems
+from raylite.router.cli.ui.parts import INPUT_FIELD_PROPS, show_problems
 from raylite.router.cli.ui.table_sql import Table
-from raylite.router.cli.ui.values import INPUT_HINT, parse
+from raylite.router.cli.ui.values import CELL_INPUT_HINT, parse_cell_input
 
 
 async def confirm(question: str, verb: str) -> bool:
@@ -28,7 +28,7 @@ async def confirm(question: str, verb: str) -> bool:
 async def ask_for_text(label: str, verb: str) -> str:
     """Return the text that the user enters, or "" if the user cancels."""
     with ui.dialog() as dialog, ui.card():
-        field = ui.input(label).props(f"{FIELD_PROPS} autofocus").classes("w-64")
+        field = ui.input(label).props(f"{INPUT_FIELD_PROPS} autofocus").classes("w-64")
         _add_buttons(dialog, verb, lambda: dialog.submit(field.value))
     return str(await _await_answer(dialog) or "")
 
@@ -43,7 +43,11 @@ async def ask_for_row(table: Table, insert: Callable[[dict[str, Value]], int]) -
         if not button.enabled:  # a double click
             return
         button.enabled = False
-        values = {one.name: parse(field.value, is_text=one.is_text) for one, field in fields if field.value}
+        values = {
+            one.name: parse_cell_input(field.value, is_text=one.has_text_affinity)
+            for one, field in fields
+            if field.value
+        }
         try:
             dialog.submit(await asyncio.to_thread(insert, values))
         except Error as error:
@@ -52,14 +56,14 @@ async def ask_for_row(table: Table, insert: Callable[[dict[str, Value]], int]) -
 
     with ui.dialog().props("no-backdrop-dismiss") as dialog, ui.card().classes("w-[32rem] gap-2 flex-nowrap"):
         ui.label(f"Add a row to {table.name}").classes("text-lg")
-        ui.label(f"An empty field gets the column's default. {INPUT_HINT}").classes("text-xs opacity-70")
+        ui.label(f"An empty field gets the column's default. {CELL_INPUT_HINT}").classes("text-xs opacity-70")
         fields = [
             (one, ui.input(f"{one.name} {one.type}".strip(), placeholder=one.default))
             for one in table.columns
             if not one.is_generated
         ]
         for _, field in fields:
-            field.props(f"{FIELD_PROPS} stack-label").classes("w-full").on("keydown.enter", submit)
+            field.props(f"{INPUT_FIELD_PROPS} stack-label").classes("w-full").on("keydown.enter", submit)
         problems = ui.column().classes("w-full empty:hidden")
         button = _add_buttons(dialog, "Add", submit)
     changes = await _await_answer(dialog)

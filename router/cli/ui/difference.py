@@ -7,10 +7,10 @@ from typing import Final
 
 from raylite.policies.errors import NotAllowed
 from raylite.policies.query import Value
-from raylite.router.cli.ui.table_sql import QuerySource, describe, fetch
+from raylite.router.cli.ui.table_sql import QuerySource, describe_table, fetch_rows
 from raylite.router.cli.ui.values import display_value
 
-COMPARED_ROWS: Final = 50_000
+MAX_COMPARED_ROWS: Final = 50_000
 
 _RowsByKey = dict[tuple[Value, ...], dict[str, Value]]
 
@@ -22,7 +22,7 @@ class TableDifference:
     Attributes:
         columns: The names of the table's columns, at either time.
         rows: Each row starts with `deleted`, `added` or `changed`. A changed value reads `old → new`.
-        is_partial: Whether only the first `COMPARED_ROWS` rows were compared.
+        is_partial: Whether only the first `MAX_COMPARED_ROWS` rows were compared.
     """
 
     columns: list[str]
@@ -34,12 +34,12 @@ def compare_table(before: QuerySource, after: QuerySource, table: str) -> TableD
     """Return what has changed in a table. Rows are matched by rowid, or by primary key if they have no rowid."""
     (old_names, old), (new_names, new) = _read_keyed_rows(before, table), _read_keyed_rows(after, table)
     names = [*dict.fromkeys((*new_names, *old_names))]
-    is_old_cut, is_new_cut = len(old) == COMPARED_ROWS, len(new) == COMPARED_ROWS
+    is_old_cut, is_new_cut = len(old) == MAX_COMPARED_ROWS, len(new) == MAX_COMPARED_ROWS
     # A row after the last common one may lie just beyond the part that was read from the other side.
     if is_new_cut:
-        _drop_unmatched_tail(old, new)
+        _drop_trailing_unmatched_rows(old, new)
     if is_old_cut:
-        _drop_unmatched_tail(new, old)
+        _drop_trailing_unmatched_rows(new, old)
     rows: list[list[Value]] = [
         ["deleted", *map(row.get, names)] for key, row in old.items() if key not in new
     ]
@@ -53,15 +53,15 @@ def compare_table(before: QuerySource, after: QuerySource, table: str) -> TableD
 
 
 def _read_keyed_rows(source: QuerySource, name: str) -> tuple[list[str], _RowsByKey]:
-    table = describe(source, name)
-    if not table.key:
+    table = describe_table(source, name)
+    if not table.key_columns:
         raise NotAllowed(f"comparing {name!r}, whose rows have no key,", "Choose a different table.")
-    names, split = [one.name for one in table.columns], len(table.key)
-    rows = fetch(source, table.keyed_rows_sql(COMPARED_ROWS))
+    names, split = [one.name for one in table.columns], len(table.key_columns)
+    rows = fetch_rows(source, table.keyed_rows_sql(MAX_COMPARED_ROWS))
     return names, {tuple(row[:split]): dict(zip(names, row[split:], strict=True)) for row in rows}
 
 
-def _drop_unmatched_tail(rows: _RowsByKey, other: _RowsByKey) -> None:
+def _drop_trailing_unmatched_rows(rows: _RowsByKey, other: _RowsByKey) -> None:
     while rows and next(reversed(rows)) not in other:
         rows.popitem()
 

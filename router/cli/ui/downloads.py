@@ -17,14 +17,19 @@ from typing import BinaryIO, Final
 from nicegui import ui
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
-from raylite.router.cli.ui.parts import run_or_notify
+from raylite.router.cli.ui.parts import run_or_show_error
 from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, Rows, TableWriter
 
 DOWNLOAD_ROUTE: Final = "/download/{token}"
 SPREADSHEET_FORMAT: Final = "CSV for spreadsheets"
-FORMATS: Final = {"CSV": "csv", SPREADSHEET_FORMAT: "csv", "JSON": "json", "JSON Lines": "jsonl"}
+SUFFIXES_BY_DOWNLOAD_FORMAT: Final = {
+    "CSV": "csv",
+    SPREADSHEET_FORMAT: "csv",
+    "JSON": "json",
+    "JSON Lines": "jsonl",
+}
 """The file suffix of each format in which rows can be downloaded, by the format's name in the menu."""
-MAX_WAITING_FILES: Final = 8
+MAX_PENDING_DOWNLOADS: Final = 8
 """The maximum number of files that wait for the browser to fetch them. A further file replaces the oldest."""
 _CHUNK_BYTES: Final = 1 << 20
 
@@ -35,21 +40,21 @@ class Downloads:
     def __init__(self) -> None:
         self._files: dict[str, BinaryIO] = {}
 
-    async def offer(self, filename: str, write: Callable[[Path], object]) -> None:
+    async def start_download(self, filename: str, write: Callable[[Path], object]) -> None:
         """Write a file on another thread, and make the browser download it.
 
         If writing fails, show the error instead.
         """
-        file = await run_or_notify(partial(_write_temporary, filename.rpartition(".")[2], write))
+        file = await run_or_show_error(partial(_write_temporary_file, filename.rpartition(".")[2], write))
         if file is None:
             return
-        if len(self._files) >= MAX_WAITING_FILES:
+        if len(self._files) >= MAX_PENDING_DOWNLOADS:
             self._files.pop(next(iter(self._files))).close()
         token = secrets.token_urlsafe(16)
         self._files[token] = file
         ui.download.from_url(DOWNLOAD_ROUTE.format(token=token), filename)
 
-    async def send(self, token: str) -> Response:
+    async def send_file(self, token: str) -> Response:
         """Respond to the browser's HTTP request for a prepared file, or with 404 if the download has expired."""
         file = self._files.pop(token, None)
         if file is None:
@@ -57,7 +62,7 @@ class Downloads:
         return StreamingResponse(_read_chunks(file), media_type="application/octet-stream")
 
 
-def _write_temporary(suffix: str, write: Callable[[Path], object]) -> BinaryIO:
+def _write_temporary_file(suffix: str, write: Callable[[Path], object]) -> BinaryIO:
     with TemporaryDirectory(prefix="raylite-") as folder:
         path = Path(folder, f"download.{suffix}")
         write(path)
@@ -76,15 +81,19 @@ def write_rows(path: Path, form: str, columns: Sequence[str], batches: Iterable[
             file.write(codecs.BOM_UTF8)
         writer: TableWriter = (
             CsvWriter(file, columns, ",", escape_formulas=form == SPREADSHEET_FORMAT)
-            if FORMATS[form] == "csv"
-            else JsonWriter(file, _number_repeated_names(columns), as_lines=FORMATS[form] == "jsonl")
+            if SUFFIXES_BY_DOWNLOAD_FORMAT[form] == "csv"
+            else JsonWriter(
+                file,
+                _deduplicate_column_names(columns),
+                as_lines=SUFFIXES_BY_DOWNLOAD_FORMAT[form] == "jsonl",
+            )
         )
         for rows in batches:
             writer.write(rows)
         writer.finish(lambda: None)
 
 
-def _number_repeated_names(columns: Sequence[str]) -> list[str]:
+def _deduplicate_column_names(columns: Sequence[str]) -> list[str]:
     """Add a number to repeated column names, because a JSON object keeps only one value for each key."""
     names: list[str] = []
     for name in columns:

@@ -10,7 +10,7 @@ from functools import partial
 
 from nicegui import ui
 
-from raylite.router.cli.ui.parts import FIELD_PROPS, action, toolbar
+from raylite.router.cli.ui.parts import INPUT_FIELD_PROPS, add_toolbar, add_toolbar_button
 from raylite.router.cli.ui.table_sql import FILTER_OPERATORS, Column, RowFilter
 
 
@@ -18,24 +18,31 @@ class FilterBar:
     """The toolbar that edits a table's row filters. It calls `on_change` after each change.
 
     Attributes:
-        applied: The filters. A row must match all of them.
+        active_filters: The filters. A row must match all of them.
     """
 
     def __init__(self, on_change: Callable[[], Awaitable[None]]) -> None:
         self._on_change = on_change
         self._columns: dict[str, Column] = {}
-        self.applied: tuple[RowFilter, ...] = ()
-        with toolbar():
-            self._column_select = ui.select([], label="Column").props(FIELD_PROPS).classes("w-48")
+        self.active_filters: tuple[RowFilter, ...] = ()
+        with add_toolbar():
+            self._column_select = ui.select([], label="Column").props(INPUT_FIELD_PROPS).classes("w-48")
             self._operator_select = (
-                ui.select([*FILTER_OPERATORS], label="Operator", value="=").props(FIELD_PROPS).classes("w-36")
+                ui.select([*FILTER_OPERATORS], label="Operator", value="=")
+                .props(INPUT_FIELD_PROPS)
+                .classes("w-36")
             )
-            self._value = ui.input("Value").props(FIELD_PROPS).classes("w-56").on("keydown.enter", self._add)
-            self._value.bind_enabled_from(
+            self._value_input = (
+                ui.input("Value")
+                .props(INPUT_FIELD_PROPS)
+                .classes("w-56")
+                .on("keydown.enter", self._add_filter)
+            )
+            self._value_input.bind_enabled_from(
                 self._operator_select, "value", lambda name: "?" in FILTER_OPERATORS[name]
             )
-            action("Add filter", "filter_alt", self._add)
-            self._chips = ui.row().classes("gap-0")
+            add_toolbar_button("Add filter", "filter_alt", self._add_filter)
+            self._filter_chips = ui.row().classes("gap-0")
 
     def reset(self, columns: Sequence[Column]) -> None:
         """Set the columns that can be filtered, and remove all filters without calling `on_change`."""
@@ -43,23 +50,25 @@ class FilterBar:
         self._column_select.set_options([*self._columns], value=next(iter(self._columns), None))
         self._set_filters(())
 
-    async def _add(self) -> None:
+    async def _add_filter(self) -> None:
         if self._column_select.value in self._columns:
             added = RowFilter(
-                self._columns[self._column_select.value], self._operator_select.value, self._value.value or ""
+                self._columns[self._column_select.value],
+                self._operator_select.value,
+                self._value_input.value or "",
             )
-            self._set_filters((*self.applied, added))
-            self._value.value = ""
+            self._set_filters((*self.active_filters, added))
+            self._value_input.value = ""
             await self._on_change()
 
-    async def _remove(self, removed: RowFilter) -> None:
-        self._set_filters([one for one in self.applied if one != removed])
+    async def _remove_filter(self, removed: RowFilter) -> None:
+        self._set_filters([one for one in self.active_filters if one != removed])
         await self._on_change()
 
     def _set_filters(self, filters: Sequence[RowFilter]) -> None:
-        self.applied = tuple(dict.fromkeys(filters))
-        self._chips.clear()
-        with self._chips:
-            for one in self.applied:
-                chip = ui.chip(str(one), removable=True, on_value_change=partial(self._remove, one))
+        self.active_filters = tuple(dict.fromkeys(filters))
+        self._filter_chips.clear()
+        with self._filter_chips:
+            for one in self.active_filters:
+                chip = ui.chip(str(one), removable=True, on_value_change=partial(self._remove_filter, one))
                 chip.props("outline").classes("max-w-xs")

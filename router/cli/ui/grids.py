@@ -12,7 +12,7 @@ from nicegui import ui
 
 from raylite.policies.query import Value
 from raylite.router.cli.ui.table_sql import Column, SortOrder
-from raylite.router.cli.ui.values import display_value, editable_text, kind_of
+from raylite.router.cli.ui.values import display_value, editable_text, value_kind
 
 PAGE_ROWS: Final = 100
 GRID_CSS: Final = """
@@ -23,17 +23,18 @@ GRID_CSS: Final = """
 .ag-cell.cell-text { white-space: pre }
 .ag-cell.cell-wrapped { line-height: 20px; padding-block: 4px; word-break: normal; overflow-wrap: anywhere }
 """
-_CELL_JS: Final = "p.data.cells[p.colDef.colId]"
+_CELL_LOOKUP_JS: Final = "p.data.cells[p.colDef.colId]"
 _DATA_COLUMN_OPTIONS: Final = {
     ":comparator": "() => 0",  # the rows arrive in order
-    ":valueGetter": f"p => {_CELL_JS}.edit ?? {_CELL_JS}.text",
-    ":valueFormatter": f"p => {_CELL_JS}.text",
+    ":valueGetter": f"p => {_CELL_LOOKUP_JS}.edit ?? {_CELL_LOOKUP_JS}.text",
+    ":valueFormatter": f"p => {_CELL_LOOKUP_JS}.text",
     ":equals": "() => false",  # NULL and the text NULL can have the same value
-    ":editable": f"p => {_CELL_JS}.edit !== null",
+    ":editable": f"p => {_CELL_LOOKUP_JS}.edit !== null",
     "cellClassRules": {
-        f":cell-{kind}": f"p => {_CELL_JS}.kind === '{kind}'" for kind in ("null", "number", "text", "blob")
+        f":cell-{kind}": f"p => {_CELL_LOOKUP_JS}.kind === '{kind}'"
+        for kind in ("null", "number", "text", "blob")
     },
-    ":cellEditorSelector": f"""p => {_CELL_JS}.edit.includes('\\n')
+    ":cellEditorSelector": f"""p => {_CELL_LOOKUP_JS}.edit.includes('\\n')
         ? {{component: 'agLargeTextCellEditor', popup: true, params: {{maxLength: 1e6}}}}
         : {{component: 'agTextCellEditor'}}""",
     ":suppressKeyboardEvent": "p => !p.editing && ['Delete', 'Backspace'].includes(p.event.key)",
@@ -76,14 +77,14 @@ class Grid:
         }
         self.element = ui.aggrid(defaults | options, auto_size_columns=False)
         self.element.classes("w-full flex-1 h-auto min-h-[14rem]")
-        self.element.on("gridReady", self._send_rows, [])
+        self.element.on("gridReady", self._send_rows_to_browser, [])
 
     def set_rows(self, rows: Sequence[Mapping[str, object]]) -> None:
         """Replace the grid's rows, and send them to the browser."""
         self._rows = rows
-        self._send_rows()
+        self._send_rows_to_browser()
 
-    def _send_rows(self) -> None:
+    def _send_rows_to_browser(self) -> None:
         self.element.run_grid_method("setGridOption", "rowData", [*self._rows])
 
 
@@ -115,14 +116,14 @@ class DataGrid(Grid):
         ids = f"() => emit({{ids: {self._grid_api_js}.getSelectedRows().map(row => row.id)}})"
         self.element.on("selectionChanged", lambda event: handler(event.args["ids"]), js_handler=ids)
 
-    def reset(
+    def set_columns_and_rows(
         self, columns: Sequence[Column], rows: Mapping[str, Sequence[Value]], *, editable: bool = False
     ) -> None:
         """Replace the grid's columns and rows, and fit the column widths to the rows. `rows` is keyed by row id."""
         self._columns, self._is_editable = columns, editable
         self._rows = self._encode_rows(rows)  # the browser builds a new grid, which asks for them
         self.element.options["columnDefs"] = [
-            _data_column(index, column, [row[index] for row in rows.values()])
+            _data_column_definition(index, column, [row[index] for row in rows.values()])
             for index, column in enumerate(columns)
         ]
         self.element.options.pop("rowSelection", None)
@@ -130,7 +131,7 @@ class DataGrid(Grid):
             self.element.options["rowSelection"] = {"mode": "multiRow"}
         self.element.update()
 
-    def show(self, rows: Mapping[str, Sequence[Value]]) -> None:
+    def show_rows(self, rows: Mapping[str, Sequence[Value]]) -> None:
         """Replace the grid's rows, and keep its columns."""
         self.set_rows(self._encode_rows(rows))
 
@@ -146,18 +147,18 @@ class DataGrid(Grid):
 
     def _encode_cell(self, column: Column, value: Value) -> dict[str, str | None]:
         is_editable = self._is_editable and not column.is_generated
-        edit = editable_text(value, is_text=column.is_text) if is_editable else None
-        return {"text": display_value(value), "kind": kind_of(value), "edit": edit}
+        edit = editable_text(value, is_text=column.has_text_affinity) if is_editable else None
+        return {"text": display_value(value), "kind": value_kind(value), "edit": edit}
 
 
-def _data_column(index: int, column: Column, values: Sequence[Value]) -> dict[str, object]:
+def _data_column_definition(index: int, column: Column, values: Sequence[Value]) -> dict[str, object]:
     """Return the AG Grid definition of a column that is wide enough for these values.
 
     The columns also share any spare width, because later pages can have longer values.
     """
     longest = max(len(column.name) + 3, max((len(display_value(value)) for value in values), default=0))
     width = min(max(8 * longest + 36, 100), 520)
-    is_numeric = {kind_of(value) for value in values} - {"null"} == {"number"}
+    is_numeric = {value_kind(value) for value in values} - {"null"} == {"number"}
     return {
         "colId": str(index),
         "headerName": column.name,
@@ -176,28 +177,28 @@ class Pager:
     """
 
     def __init__(self, load: Callable[[], Awaitable[None]]) -> None:
-        self.offset, self._last_offset, self._load = 0, 0, load
+        self.offset, self._last_page_offset, self._load_page = 0, 0, load
         self._first_button = self._add_button("First page", "first_page", lambda: 0)
         self._previous_button = self._add_button(
             "Previous page", "chevron_left", lambda: self.offset - PAGE_ROWS
         )
-        self._next = self._add_button("Next page", "chevron_right", lambda: self.offset + PAGE_ROWS)
-        self._last = self._add_button("Last page", "last_page", lambda: self._last_offset)
+        self._next_button = self._add_button("Next page", "chevron_right", lambda: self.offset + PAGE_ROWS)
+        self._last_button = self._add_button("Last page", "last_page", lambda: self._last_page_offset)
         self._label = ui.label().classes("text-sm")
         self.clear()
 
     def _add_button(self, title: str, icon: str, offset: Callable[[], int]) -> ui.button:
         async def go() -> None:
             self.offset = max(0, offset())
-            await self._load()
+            await self._load_page()
 
         return ui.button(icon=icon, on_click=go).props(f'flat dense aria-label="{title}" title="{title}"')
 
-    def show(self, rows: int, total: int | None, *, has_more: bool) -> None:
+    def show_position(self, rows: int, total: int | None, *, has_more: bool) -> None:
         """Update the label and buttons for the current page. `total` is None while the total row count is unknown."""
-        self._last_offset = max(0, (total or 0) - 1) // PAGE_ROWS * PAGE_ROWS
+        self._last_page_offset = max(0, (total or 0) - 1) // PAGE_ROWS * PAGE_ROWS
         self._first_button.enabled = self._previous_button.enabled = self.offset > 0
-        self._next.enabled, self._last.enabled = has_more, has_more and total is not None
+        self._next_button.enabled, self._last_button.enabled = has_more, has_more and total is not None
         of_total = "" if total is None else f" of {total:,}"
         self._label.text = (
             f"Rows {self.offset + 1:,}\N{EN DASH}{self.offset + rows:,}{of_total}" if rows else "No rows"
@@ -206,5 +207,5 @@ class Pager:
     def clear(self) -> None:
         """Return to the first page, disable the buttons and empty the label."""
         self.offset = 0
-        self.show(0, None, has_more=False)
+        self.show_position(0, None, has_more=False)
         self._label.text = ""

@@ -15,13 +15,13 @@ from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Error
 from raylite.policies.hosting import is_primary_or_replica
 from raylite.policies.patterns import substring_pattern
-from raylite.policies.status import ActorStatus, with_current_lag
-from raylite.policies.system import database_of
-from raylite.router.cli.printing.wording import describe_missing_actor, runs_in
+from raylite.policies.status import ActorStatus, with_zero_lag_if_caught_up
+from raylite.policies.system import database_of_actor
+from raylite.router.cli.printing.wording import describe_missing_actor, describe_primary_placement
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.top import ActorRates, DatabaseLoad, database_loads, system_rates
 
-KEPT_SAMPLES: Final = 300
+MAX_LOAD_SAMPLES: Final = 300
 """The number of recent samples of the system's load that the web UI keeps for its charts."""
 DATABASES_PER_PAGE: Final = 200
 """The number of databases that a page lists at once. A search or the next page finds the others."""
@@ -30,9 +30,9 @@ _MAX_RECENT_DATABASES: Final = 32
 
 
 class LoadSample(msgspec.Struct, frozen=True):
-    """The load per second of all sampled primaries, replicas and hosts at one time. `at` is a Unix timestamp."""
+    """The load per second of all sampled primaries, replicas and hosts at one time. `unix_time` is a Unix timestamp."""
 
-    at: float
+    unix_time: float
     rates: Sequence[ActorRates]
 
 
@@ -41,11 +41,11 @@ class DatabaseListing(msgspec.Struct, frozen=True):
 
     Attributes:
         rows: The load of each database, and where it runs.
-        next_after: The name after which the next page starts, or "" on the last page.
+        next_page_after_name: The name after which the next page starts, or "" on the last page.
     """
 
     rows: list[tuple[DatabaseLoad, str]]
-    next_after: str
+    next_page_after_name: str
 
 
 class SystemMonitor:
@@ -53,8 +53,8 @@ class SystemMonitor:
 
     Attributes:
         status: The latest status.
-        problem: Why the latest poll failed, or "".
-        samples: The load samples of the last minutes.
+        poll_error: Why the latest poll failed, or "".
+        load_samples: The load samples of the last minutes.
     """
 
     def __init__(
@@ -64,53 +64,60 @@ class SystemMonitor:
         every: float = 2.0,
     ) -> None:
         self.status = SystemStatus((), (), 0)
-        self._recent_databases: deque[str] = deque(maxlen=_MAX_RECENT_DATABASES)
-        self.problem = ""
-        self.samples: deque[LoadSample] = deque(maxlen=KEPT_SAMPLES)
-        self._fetch_status, self._fetch_page, self._poll_seconds = fetch_status, page, every
-        self._sampled_at, self._count = 0.0, 0
+        self._recently_viewed_databases: deque[str] = deque(maxlen=_MAX_RECENT_DATABASES)
+        self.poll_error = ""
+        self.load_samples: deque[LoadSample] = deque(maxlen=MAX_LOAD_SAMPLES)
+        self._fetch_status, self._fetch_database_page, self._poll_seconds = fetch_status, page, every
+        self._sampled_at, self._successful_poll_count = 0.0, 0
 
     async def run(self) -> None:
         """Sample the system periodically until the task is cancelled."""
         while True:
-            await self.sample()
+            await self.poll_once()
             await asyncio.sleep(self._poll_seconds)
 
-    async def sample(self) -> None:
+    async def poll_once(self) -> None:
         """Fetch the system's status once, and record the load since the previous sample."""
         try:
-            status = await asyncio.to_thread(self._fetch_status, tuple(self._recent_databases))
+            status = await asyncio.to_thread(self._fetch_status, tuple(self._recently_viewed_databases))
         except Error as error:  # for example, the registry is failing over
-            self.problem = f"The figures on this page could not be refreshed: {error.summary}"
+            self.poll_error = f"The figures on this page could not be refreshed: {error.summary}"
             return
         now = time.monotonic()
-        if self._count:
+        if self._successful_poll_count:
             found = system_rates(self.status, status, now - self._sampled_at)
-            self.samples.append(LoadSample(time.time(), found))
-        self.status, self._sampled_at, self.problem = status, now, ""
-        self._count += 1
+            self.load_samples.append(LoadSample(time.time(), found))
+        self.status, self._sampled_at, self.poll_error = status, now, ""
+        self._successful_poll_count += 1
 
     @property
     def problems(self) -> list[str]:
         """The messages of all current problems."""
         missing = [describe_missing_actor(one, self.status.starting) for one in self.status.missing]
         said = [f"{one.actor}: {problem}" for one in self.status.actors for problem in one.problems]
-        return [*([self.problem] if self.problem else []), *missing, *said]
+        return [*([self.poll_error] if self.poll_error else []), *missing, *said]
 
     async def list_databases(self, part: str = "", after: str = "") -> DatabaseListing:
         """Return a page of the databases whose names contain `part`. The first page starts with the busiest ones."""
         entries: Sequence[DatabaseEntry] = ()
-        with suppress(Error):  # `sample` reports that the registry does not respond
+        with suppress(Error):  # `poll_once` reports that the registry does not respond
             entries = (
                 await asyncio.to_thread(
-                    self._fetch_page, substring_pattern(part), DATABASES_PER_PAGE + 1, after
+                    self._fetch_database_page, substring_pattern(part), DATABASES_PER_PAGE + 1, after
                 )
             ).entries
         entries, has_more = entries[:DATABASES_PER_PAGE], len(entries) > DATABASES_PER_PAGE
-        sampled = [one for one in (self.samples[-1].rates if self.samples else ()) if one.role != "host"]
+        sampled = [
+            one for one in (self.load_samples[-1].rates if self.load_samples else ()) if one.role != "host"
+        ]
         places = {
-            one.database: runs_in(one.host, asleep=False) for one in sampled if one.role == "primary"
-        } | {one.name: runs_in(one.route.primary.host, asleep=one.asleep) for one in entries}
+            one.database: describe_primary_placement(one.host, asleep=False)
+            for one in sampled
+            if one.role == "primary"
+        } | {
+            one.name: describe_primary_placement(one.route.primary.host, asleep=one.is_hibernating)
+            for one in entries
+        }
         measured = {one.database: one for one in database_loads(sampled) if part in one.database}
         found = {} if after else dict([*measured.items()][:DATABASES_PER_PAGE])
         for one in entries:
@@ -118,15 +125,15 @@ class SystemMonitor:
         rows = [(one, places.get(one.database, "")) for one in found.values()]
         return DatabaseListing(rows, entries[-1].name if has_more else "")
 
-    def copies(self, database: str) -> list[ActorStatus]:
+    def primary_and_replica_statuses(self, database: str) -> list[ActorStatus]:
         """Return the last status of a database's primary and replicas, and include them in the next samples."""
-        if database not in self._recent_databases:
-            self._recent_databases.append(database)
+        if database not in self._recently_viewed_databases:
+            self._recently_viewed_databases.append(database)
         guests = (one for some in self.status.guests.values() for one in some)
         found = (one for one in (*self.status.actors, *guests) if is_primary_or_replica(one.actor))
-        return [*with_current_lag(one for one in found if database_of(one.actor) == database)]
+        return [*with_zero_lag_if_caught_up(one for one in found if database_of_actor(one.actor) == database)]
 
-    def series(
+    def chart_series(
         self, database: str, value: Callable[[ActorRates], float]
     ) -> dict[str, list[tuple[float, float]]]:
         """Return chart lines of (Unix time in milliseconds, value) points.
@@ -135,12 +142,12 @@ class SystemMonitor:
         over all databases.
         """
         found: dict[str, dict[float, float]] = {}
-        for sample in self.samples:
+        for sample in self.load_samples:
             for one in sample.rates:
                 if one.database == database if database else not one.host:
                     name = f"{one.region} {one.role}" if database else one.region
                     line = found.setdefault(name, {})
-                    line[sample.at] = line.get(sample.at, 0.0) + value(one)
+                    line[sample.unix_time] = line.get(sample.unix_time, 0.0) + value(one)
         return {
             name: [(1000 * at, round(y, 3)) for at, y in line.items()] for name, line in sorted(found.items())
         }

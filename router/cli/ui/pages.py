@@ -16,19 +16,19 @@ from raylite.policies.errors import Error
 from raylite.policies.regions import Regions
 from raylite.policies.status import ActorStatus
 from raylite.router.cli.dataset import cities
-from raylite.router.cli.printing.wording import tolerance_summary
-from raylite.router.cli.status.top import ActorRates, DatabaseLoad, total_queries
+from raylite.router.cli.printing.wording import fault_tolerance_summary
+from raylite.router.cli.status.top import ActorRates, DatabaseLoad, total_queries_per_second
 from raylite.router.cli.ui.downloads import Downloads
 from raylite.router.cli.ui.grids import GRID_CSS, Grid, number_column, text_column
 from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.parts import (
-    FIELD_PROPS,
     GRAY,
-    add_headline_number,
+    INPUT_FIELD_PROPS,
+    add_large_statistic,
     add_page_frame,
+    add_toolbar,
     line_chart_options,
     show_problems,
-    toolbar,
     update_chart,
 )
 from raylite.router.cli.ui.queries_tab import QueriesTab
@@ -39,7 +39,7 @@ from raylite.router.cli.ui.time_travel_tab import TimeTravelTab
 from raylite.router.client.sync import Database
 
 _REFRESH_SECONDS: Final = 2.0
-_PANEL_CLASSES: Final = "w-full flex-1 gap-2"
+_PANEL_CSS_CLASSES: Final = "w-full flex-1 gap-2"
 
 
 class _Tab(Protocol):
@@ -59,11 +59,13 @@ class WebPages:
     ) -> None:
         self._downloads = downloads
         ui.add_css(GRID_CSS, shared=True)
-        self._monitor, self._connect, self._regions = monitor, connect, regions
-        ui.page("/", title="raylite")(self.overview)
-        ui.page("/database/{name}", title="raylite", response_timeout=limits.START_SECONDS)(self.database)
+        self._monitor, self._connect_to_database, self._regions = monitor, connect, regions
+        ui.page("/", title="raylite")(self.build_overview_page)
+        ui.page("/database/{name}", title="raylite", response_timeout=limits.ACTOR_START_TIMEOUT_SECONDS)(
+            self.build_database_page
+        )
 
-    def overview(self) -> None:
+    def build_overview_page(self) -> None:
         """Build the page that lists all databases, busiest first."""
         monitor = self._monitor
         add_page_frame("")
@@ -76,17 +78,22 @@ class WebPages:
             show_problems(problems, monitor.problems)
             figures.clear()
             with figures:
-                total = total_queries(monitor.samples[-1].rates if monitor.samples else ())
-                add_headline_number(f"{total:,.0f}", "queries per second")
-                add_headline_number(f"{monitor.status.databases:,}", "databases")
-                add_headline_number(f"{monitor.status.hosted:,}", "in hosts")
-                add_headline_number(f"{monitor.status.asleep:,}", "hibernating")
+                total = total_queries_per_second(
+                    monitor.load_samples[-1].rates if monitor.load_samples else ()
+                )
+                add_large_statistic(f"{total:,.0f}", "queries per second")
+                add_large_statistic(f"{monitor.status.databases:,}", "databases")
+                add_large_statistic(f"{monitor.status.hosted:,}", "in hosts")
+                add_large_statistic(f"{monitor.status.asleep:,}", "hibernating")
             if monitor.status.actors:  # there are none until the first status arrives
-                tolerance.set_text(tolerance_summary(monitor.status.tolerated_nodes, monitor.status.head))
+                tolerance.set_text(
+                    fault_tolerance_summary(monitor.status.tolerated_nodes, monitor.status.head)
+                )
             update_chart(
                 chart,
                 line_chart_options(
-                    "Queries per second, by region", monitor.series("", lambda one: one.queries)
+                    "Queries per second, by region",
+                    monitor.chart_series("", lambda one: one.queries_per_second),
                 ),
             )
 
@@ -94,9 +101,11 @@ class WebPages:
 
     def _add_database_list(self) -> None:
         """Add the searchable list of databases, which shows one page at a time."""
-        with toolbar():
+        with add_toolbar():
             search = (
-                ui.input("Find a database").props(f"{FIELD_PROPS} clearable debounce=300").classes("w-64")
+                ui.input("Find a database")
+                .props(f"{INPUT_FIELD_PROPS} clearable debounce=300")
+                .classes("w-64")
             )
             ui.space()
             previous, following = (ui.button(title).props("flat no-caps") for title in ("Previous", "Next"))
@@ -109,10 +118,10 @@ class WebPages:
             listing = await self._monitor.list_databases(*wanted)
             if wanted != (search.value or "", starts[-1]):  # a newer request is running
                 return
-            next_after = listing.next_after
+            next_after = listing.next_page_after_name
             previous.set_enabled(len(starts) > 1)
             following.set_enabled(bool(next_after))
-            grid.set_rows([_load_row(load, place) for load, place in listing.rows])
+            grid.set_rows([_database_load_row(load, place) for load, place in listing.rows])
 
         async def go_to(pages: list[str]) -> None:
             nonlocal next_after
@@ -125,11 +134,11 @@ class WebPages:
         grid.element.on("cellClicked", lambda event: ui.navigate.to(f"/database/{event.args['rowId']}"))
         ui.timer(_REFRESH_SECONDS, show)
 
-    async def database(self, name: str) -> None:
+    async def build_database_page(self, name: str) -> None:
         """Build the page of one database."""
         header = add_page_frame(name)
         try:
-            database = await asyncio.to_thread(self._connect, name)
+            database = await asyncio.to_thread(self._connect_to_database, name)
         except Error as error:
             show_problems(ui.column(), [str(error)])
             return
@@ -140,7 +149,7 @@ class WebPages:
             "Queries": lambda: QueriesTab(name),
             "Time travel": lambda: TimeTravelTab(database, self._downloads),
         }
-        panels = {title: ui.column().classes(_PANEL_CLASSES) for title in ("Overview", *makers)}
+        panels = {title: ui.column().classes(_PANEL_CSS_CLASSES) for title in ("Overview", *makers)}
         with panels["Overview"] as panel:
             self._add_database_overview(name, panel)
         _add_tabs(header, panels, makers)
@@ -149,14 +158,16 @@ class WebPages:
         monitor = self._monitor
         problems = ui.column().classes("w-full gap-1 empty:hidden")
         with ui.row().classes("w-full items-stretch"):
-            world = ui.echart(self._map([])).classes("flex-1 self-center h-48 min-w-[18rem]")
+            world = ui.echart(self._world_map_options([])).classes("flex-1 self-center h-48 min-w-[18rem]")
             with ui.column().classes("flex-[2.6] min-w-[18rem]"):
                 grid = Grid(ACTOR_GRID_COLUMNS, **{":getRowId": "p => p.data.actor"})
         charts: dict[str, Callable[[ActorRates], float]] = {
-            "Queries per second": lambda one: one.queries,
-            "Mean latency (ms)": lambda one: 1000 * one.seconds / one.queries if one.queries else 0.0,
-            "Rows read per second": lambda one: one.read,
-            "Rows written per second": lambda one: one.written,
+            "Queries per second": lambda one: one.queries_per_second,
+            "Mean latency (ms)": lambda one: (
+                1000 * one.seconds / one.queries_per_second if one.queries_per_second else 0.0
+            ),
+            "Rows read per second": lambda one: one.rows_read_per_second,
+            "Rows written per second": lambda one: one.rows_written_per_second,
         }
         with ui.element().classes("w-full flex-1 grid grid-cols-1 md:grid-cols-2 gap-4"):
             drawn = {
@@ -165,18 +176,18 @@ class WebPages:
             }
 
         def show() -> None:
-            copies = monitor.copies(name)
+            copies = monitor.primary_and_replica_statuses(name)
             if not panel.visible:
                 return
             show_problems(problems, [f"{one.actor}: {problem}" for one in copies for problem in one.problems])
-            update_chart(world, self._map(copies))
-            grid.set_rows([_actor_row(one) for one in copies])
+            update_chart(world, self._world_map_options(copies))
+            grid.set_rows([_actor_grid_row(one) for one in copies])
             for title, value in charts.items():
-                update_chart(drawn[title], line_chart_options(title, monitor.series(name, value)))
+                update_chart(drawn[title], line_chart_options(title, monitor.chart_series(name, value)))
 
         ui.timer(_REFRESH_SECONDS, show)
 
-    def _map(self, copies: Sequence[ActorStatus]) -> dict[str, Any]:
+    def _world_map_options(self, copies: Sequence[ActorStatus]) -> dict[str, Any]:
         """Return the chart options for a world map, drawn from city locations, that marks the primary and replicas."""
         sizes = {one.region: 11 for one in copies} | {
             one.region: 20 for one in copies if one.role == "primary"
@@ -249,16 +260,18 @@ def _add_tabs(
     tabs.on_value_change(open_tab)
 
 
-def _actor_row(one: ActorStatus) -> dict[str, object]:
+def _actor_grid_row(one: ActorStatus) -> dict[str, object]:
     return {
         "actor": one.actor, "role": one.role, "region": one.region, "state": one.state, "queries": one.work.queries,
         "lag": None if one.lag_ms is None else round(one.lag_ms, 1), "bookmark": one.bookmark,
     }  # fmt: skip
 
 
-def _load_row(one: DatabaseLoad, place: str) -> dict[str, object]:
+def _database_load_row(one: DatabaseLoad, place: str) -> dict[str, object]:
     return {
-        "database": one.database, "region": one.region, "place": place, "queries": round(one.queries, 1),
-        "near": round(100 * one.replica_share), "ms": round(1000 * one.seconds, 2), "read": round(one.read),
-        "written": round(one.written), "failed": round(one.failed, 1), "lag": round(one.lag_ms, 1),
+        "database": one.database, "region": one.region, "place": place, "queries": round(one.queries_per_second, 1),
+        "near": round(100 * one.replica_query_fraction), "ms": round(1000 * one.seconds, 2),
+        "read": round(one.rows_read_per_second),
+        "written": round(one.rows_written_per_second), "failed": round(one.failures_per_second, 1),
+        "lag": round(one.lag_ms, 1),
     }  # fmt: skip

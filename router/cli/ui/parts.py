@@ -15,7 +15,7 @@ from raylite.policies.errors import Error
 
 T = TypeVar("T")
 GRAY: Final = "#8888"
-FIELD_PROPS: Final = "dense outlined options-dense"
+INPUT_FIELD_PROPS: Final = "dense outlined options-dense"
 """The Quasar props of input fields."""
 
 
@@ -30,22 +30,22 @@ def add_page_frame(name: str) -> ui.header:
     return header
 
 
-def toolbar() -> ui.row:
+def add_toolbar() -> ui.row:
     """Add a toolbar to the page: a horizontal row for buttons and input fields."""
     return ui.row().classes("w-full items-center gap-2")
 
 
-def action(title: str, icon: str, on_click: Callable[[], object]) -> ui.button:
+def add_toolbar_button(title: str, icon: str, on_click: Callable[[], object]) -> ui.button:
     """Add a button to a toolbar."""
     return ui.button(title, icon=icon, on_click=on_click).props("flat dense no-caps").classes("px-2")
 
 
-def table_select() -> ui.select:
+def add_table_select() -> ui.select:
     """Add a searchable drop-down list for choosing a table. The caller fills in the table names."""
-    return ui.select([], label="Table", with_input=True).props(FIELD_PROPS).classes("w-64")
+    return ui.select([], label="Table", with_input=True).props(INPUT_FIELD_PROPS).classes("w-64")
 
 
-def add_headline_number(value: str, title: str) -> None:
+def add_large_statistic(value: str, title: str) -> None:
     """Add a number in large type, with a caption."""
     with ui.column().classes("gap-0"):
         ui.label(value).classes("text-2xl font-bold")
@@ -90,7 +90,7 @@ def update_chart(chart: ui.echart, options: dict[str, Any]) -> None:
     chart.update()
 
 
-async def run_or_notify(work: Callable[[], T]) -> T | None:
+async def run_or_show_error(work: Callable[[], T]) -> T | None:
     """Run a function on another thread and return its result. After an error, show the error and return None."""
     try:
         return await asyncio.to_thread(work)

@@ -8,12 +8,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from raylite.router.cli.status.insights import insights
+from raylite.router.cli.status.insights import fetch_query_insights
 from raylite.router.cli.ui.grids import Grid, number_column, text_column
-from raylite.router.cli.ui.parts import action, run_or_notify, toolbar
-from raylite.router.cli.ui.table_sql import UI_QUERY_PREFIX
+from raylite.router.cli.ui.parts import add_toolbar, add_toolbar_button, run_or_show_error
+from raylite.router.cli.ui.table_sql import UI_QUERY_COMMENT
 
-_COLUMNS: Final = (
+_GRID_COLUMNS: Final = (
     text_column("query", "query", flex=4, minWidth=280),
     number_column("runs", "runs"),
     number_column("mean", "mean (ms)"),
@@ -29,10 +29,10 @@ class QueriesTab:
     """The web UI tab that lists a database's most expensive queries, as `raylite insights` does."""
 
     def __init__(self, name: str) -> None:
-        self._name = name
-        with toolbar():
-            action("Refresh", "refresh", self.refresh)
-        self._grid = Grid(_COLUMNS)
+        self._database_name = name
+        with add_toolbar():
+            add_toolbar_button("Refresh", "refresh", self.refresh)
+        self._grid = Grid(_GRID_COLUMNS)
 
     async def refresh(self) -> None:
         """Fetch the database's query statistics again, and show them in the grid."""
@@ -43,7 +43,7 @@ class QueriesTab:
                     "slowest": round(one.slowest_ms, 2), "read": one.rows_read, "written": one.rows_written,
                     "scans": ", ".join(one.scans), "index": one.index,
                 }
-                for one in await run_or_notify(partial(insights, self._name)) or ()
-                if not one.text.startswith(UI_QUERY_PREFIX)
+                for one in await run_or_show_error(partial(fetch_query_insights, self._database_name)) or ()
+                if not one.text.startswith(UI_QUERY_COMMENT)
             ]
         )  # fmt: skip

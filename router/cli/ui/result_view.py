@@ -11,9 +11,14 @@ from functools import partial
 from nicegui import ui
 
 from raylite.policies.query import Value
-from raylite.router.cli.ui.downloads import FORMATS, Downloads, download_button, write_rows
+from raylite.router.cli.ui.downloads import (
+    SUFFIXES_BY_DOWNLOAD_FORMAT,
+    Downloads,
+    download_button,
+    write_rows,
+)
 from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
-from raylite.router.cli.ui.parts import toolbar
+from raylite.router.cli.ui.parts import add_toolbar
 from raylite.router.cli.ui.table_sql import Column, SortOrder
 from raylite.router.cli.ui.values import sort_key
 
@@ -25,15 +30,15 @@ class ResultView:
     """
 
     def __init__(self, downloads: Downloads, filename: str) -> None:
-        self._downloads, self._filename = downloads, filename
+        self._downloads, self._download_filename = downloads, filename
         self._columns: Sequence[str] = ()
         self._unsorted_rows: Sequence[Sequence[Value]] = ()
         self._rows: Sequence[Sequence[Value]] = ()
         self._grid = DataGrid(self._sort)
-        with toolbar():
-            self._pager = Pager(self._turn_page)
+        with add_toolbar():
+            self._pager = Pager(self._show_current_page)
             ui.space()
-            self._download_button = download_button(FORMATS, self._download)
+            self._download_button = download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download)
         self.show((), ())
 
     def show(self, columns: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:
@@ -41,16 +46,16 @@ class ResultView:
         self._columns, self._unsorted_rows, self._rows = columns, rows, rows
         self._pager.clear()
         self._download_button.enabled = bool(columns)
-        self._grid.reset([*map(Column, columns)], self._current_page() if columns else {})
+        self._grid.set_columns_and_rows([*map(Column, columns)], self._current_page_rows() if columns else {})
 
-    def _current_page(self) -> dict[str, Sequence[Value]]:
+    def _current_page_rows(self) -> dict[str, Sequence[Value]]:
         offset = self._pager.offset
         rows = self._rows[offset : offset + PAGE_ROWS]
-        self._pager.show(len(rows), len(self._rows), has_more=offset + PAGE_ROWS < len(self._rows))
+        self._pager.show_position(len(rows), len(self._rows), has_more=offset + PAGE_ROWS < len(self._rows))
         return {str(number): row for number, row in enumerate(rows, offset)}
 
-    async def _turn_page(self) -> None:
-        self._grid.show(self._current_page())
+    async def _show_current_page(self) -> None:
+        self._grid.show_rows(self._current_page_rows())
         self._grid.scroll_to_top()
 
     async def _sort(self, sort: SortOrder | None) -> None:
@@ -59,8 +64,10 @@ class ResultView:
             self._rows = sorted(
                 self._rows, key=lambda row: sort_key(row[sort.column]), reverse=sort.descending
             )
-        await self._turn_page()
+        await self._show_current_page()
 
     async def _download(self, form: str) -> None:
         write = partial(write_rows, form=form, columns=self._columns, batches=[self._rows])
-        await self._downloads.offer(f"{self._filename}.{FORMATS[form]}", write)
+        await self._downloads.start_download(
+            f"{self._download_filename}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write
+        )

@@ -11,17 +11,24 @@ from typing import Final
 
 from nicegui import ui
 
-from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
+from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.router.cli.ui.downloads import Downloads, download_button
 from raylite.router.cli.ui.grids import Grid, text_column
-from raylite.router.cli.ui.parts import action, run_or_notify, table_select, toolbar
-from raylite.router.cli.ui.table_sql import BoundSql, Column, QuerySource, describe, fetch, list_tables
+from raylite.router.cli.ui.parts import add_table_select, add_toolbar, add_toolbar_button, run_or_show_error
+from raylite.router.cli.ui.table_sql import (
+    BoundSql,
+    Column,
+    QuerySource,
+    describe_table,
+    fetch_rows,
+    list_tables,
+)
 from raylite.router.client.sync import Database
 
-_DEFINITIONS_SQL: Final = f"""SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
-AND {NOT_VECTOR_OBJECT_SQL} ORDER BY type = 'trigger', type = 'index', name"""
+_CREATE_STATEMENTS_SQL: Final = f"""SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
+AND {EXCLUDE_VECTOR_OBJECTS_SQL} ORDER BY type = 'trigger', type = 'index', name"""
 _FOREIGN_KEYS_SQL: Final = 'SELECT "from", "table", "to", on_delete FROM pragma_foreign_key_list(?)'
-_COLUMNS: Final = ("column", "type", "constraints", "default", "references")
+_GRID_COLUMNS: Final = ("column", "type", "constraints", "default", "references")
 _EXPORT_CHOICES: Final = {
     "Schema as SQL": ("-schema.sql", False),
     "Database as SQL": (".sql", True),
@@ -41,24 +48,29 @@ class Schema:
 def read_schema(source: QuerySource, name: str) -> Schema:
     """Return the schema of a table or view."""
     references: dict[str, list[str]] = {}
-    for column, parent, target, on_delete in fetch(source, BoundSql(_FOREIGN_KEYS_SQL, (name,))):
+    for column, parent, target, on_delete in fetch_rows(source, BoundSql(_FOREIGN_KEYS_SQL, (name,))):
         words = f"{parent!s}({target!s})" if target else str(parent)
         words += "" if on_delete == "NO ACTION" else f" ON DELETE {on_delete!s}"
         references.setdefault(str(column).lower(), []).append(words)
     columns = [
         {
-            "column": one.name, "type": one.type, "constraints": _constraints(one), "default": one.default or "",
+            "column": one.name, "type": one.type, "constraints": _format_constraints(one), "default": one.default or "",
             "references": ", ".join(references.get(one.name.lower(), ())),
         }
-        for one in describe(source, name).columns
+        for one in describe_table(source, name).columns
     ]  # fmt: skip
     return Schema(
-        columns, "\n\n".join(f"{sql!s};" for (sql,) in fetch(source, BoundSql(_DEFINITIONS_SQL, (name,))))
+        columns,
+        "\n\n".join(f"{sql!s};" for (sql,) in fetch_rows(source, BoundSql(_CREATE_STATEMENTS_SQL, (name,)))),
     )
 
 
-def _constraints(column: Column) -> str:
-    held = {"PRIMARY KEY": column.key_position, "NOT NULL": column.not_null, "GENERATED": column.is_generated}
+def _format_constraints(column: Column) -> str:
+    held = {
+        "PRIMARY KEY": column.primary_key_position,
+        "NOT NULL": column.not_null,
+        "GENERATED": column.is_generated,
+    }
     return ", ".join(name for name, holds in held.items() if holds)
 
 
@@ -67,18 +79,20 @@ class SchemaTab:
 
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._downloads = database, downloads
-        with toolbar():
-            self._table_select = table_select().on_value_change(self._show_schema)
-            action("Refresh", "refresh", self.refresh)
+        with add_toolbar():
+            self._table_select = add_table_select().on_value_change(self._show_schema)
+            add_toolbar_button("Refresh", "refresh", self.refresh)
             ui.space()
             download_button(_EXPORT_CHOICES, self._download)
-        self._grid = Grid([text_column(name, name) for name in _COLUMNS])
-        self._sql = ui.label().classes("w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10")
-        self._sql.classes("font-mono whitespace-pre-wrap empty:hidden")
+        self._grid = Grid([text_column(name, name) for name in _GRID_COLUMNS])
+        self._schema_sql_label = ui.label().classes(
+            "w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10"
+        )
+        self._schema_sql_label.classes("font-mono whitespace-pre-wrap empty:hidden")
 
     async def refresh(self) -> None:
         """Read the list of tables and the chosen table's schema again."""
-        if (tables := await run_or_notify(partial(list_tables, self._database))) is None:
+        if (tables := await run_or_show_error(partial(list_tables, self._database))) is None:
             return
         chosen = self._table_select.value
         self._table_select.set_options(
@@ -89,13 +103,13 @@ class SchemaTab:
 
     async def _show_schema(self) -> None:
         name = self._table_select.value
-        schema = None if name is None else await run_or_notify(partial(read_schema, self._database, name))
+        schema = None if name is None else await run_or_show_error(partial(read_schema, self._database, name))
         if name == self._table_select.value:
             self._grid.set_rows(schema.columns if schema else ())
-            self._sql.text = schema.sql if schema else ""
+            self._schema_sql_label.text = schema.sql if schema else ""
 
     async def _download(self, choice: str) -> None:
         ending, has_rows = _EXPORT_CHOICES[choice]
-        await self._downloads.offer(
+        await self._downloads.start_download(
             self._database.name + ending, partial(self._database.export, data=has_rows)
         )

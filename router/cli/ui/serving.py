@@ -26,8 +26,8 @@ from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.pages import WebPages
 from raylite.router.client import api
 
-KEY_COOKIE_NAME: Final = "raylite-ui"
-RECONNECT_SECONDS: Final = 60.0
+ACCESS_KEY_COOKIE_NAME: Final = "raylite-ui"
+BROWSER_RECONNECT_SECONDS: Final = 60.0
 """How long a browser may stay disconnected. After that it reloads the page, and loses its filters and SQL text."""
 
 
@@ -45,10 +45,10 @@ class AccessKeyMiddleware:
         given = parse_qs(scope["query_string"].decode("latin-1")).get("key", [""])[0]
         if scope["type"] == "http" and secrets.compare_digest(given.encode(), self._key.encode()):
             answer = RedirectResponse(scope["path"], 303)
-            answer.set_cookie(KEY_COOKIE_NAME, self._key, httponly=True, samesite="strict")
+            answer.set_cookie(ACCESS_KEY_COOKIE_NAME, self._key, httponly=True, samesite="strict")
             await answer(scope, receive, send)
         elif secrets.compare_digest(
-            HTTPConnection(scope).cookies.get(KEY_COOKIE_NAME, "").encode(), self._key.encode()
+            HTTPConnection(scope).cookies.get(ACCESS_KEY_COOKIE_NAME, "").encode(), self._key.encode()
         ):
             await self._app(scope, receive, send)
         elif scope["type"] == "http":
@@ -64,9 +64,9 @@ def application(monitor: SystemMonitor, key: str) -> FastAPI:
     """Return the ASGI application of the web pages, protected by this key."""
     app = FastAPI(openapi_url=None)
     downloads = Downloads()
-    app.add_api_route(DOWNLOAD_ROUTE, downloads.send)
+    app.add_api_route(DOWNLOAD_ROUTE, downloads.send_file)
     WebPages(monitor, api.connect, api.settings().regions, downloads)
-    ui.run_with(app, title="raylite", show_welcome_message=False, reconnect_timeout=RECONNECT_SECONDS)
+    ui.run_with(app, title="raylite", show_welcome_message=False, reconnect_timeout=BROWSER_RECONNECT_SECONDS)
     app.add_middleware(AccessKeyMiddleware, key=key)
     return app
 
@@ -74,7 +74,7 @@ def application(monitor: SystemMonitor, key: str) -> FastAPI:
 def serve(session: CliSession, host: str, port: int, ready: Callable[[str], None]) -> None:
     """Serve the web pages until Ctrl-C. `ready` is called with the URL to open."""
     monitor, key = (
-        SystemMonitor(partial(session.sample_activity, ""), session.page),
+        SystemMonitor(partial(session.status_with_load_sample, ""), session.database_page),
         secrets.token_urlsafe(16),
     )
     app = application(monitor, key)

@@ -14,9 +14,9 @@ from nicegui import ui
 from raylite.policies.errors import Error, ParameterError
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.sql.splitting import statements
-from raylite.router.cli.printing.wording import counted
+from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.ui.downloads import Downloads
-from raylite.router.cli.ui.parts import action, show_problems, toolbar
+from raylite.router.cli.ui.parts import add_toolbar, add_toolbar_button, show_problems
 from raylite.router.cli.ui.result_view import ResultView
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Result
@@ -49,11 +49,13 @@ class SqlTab:
             language="SQLite",
             theme="oneDark",
             line_wrapping=True,
-            keymap={"Mod-Enter": self._run},
+            keymap={"Mod-Enter": self._run_editor_sql},
         ).classes("w-full h-40 shrink-0")
-        with toolbar():
-            self._run_button = ui.button("Run", icon="play_arrow", on_click=self._run).props("no-caps")
-            action("Show query plan", "account_tree", partial(self._run, explain=True))
+        with add_toolbar():
+            self._run_button = ui.button("Run", icon="play_arrow", on_click=self._run_editor_sql).props(
+                "no-caps"
+            )
+            add_toolbar_button("Show query plan", "account_tree", partial(self._run_editor_sql, explain=True))
             self._result_select = ui.select({}, on_change=self._show_selected_result).props(
                 "dense outlined options-dense"
             )
@@ -62,14 +64,14 @@ class SqlTab:
                 "text-xs opacity-70"
             )
         self._error_panel = ui.column().classes("w-full empty:hidden")
-        self._summary = ui.label().classes("text-sm [overflow-wrap:anywhere] empty:hidden")
+        self._summary_label = ui.label().classes("text-sm [overflow-wrap:anywhere] empty:hidden")
         self._result_view = ResultView(downloads, "result")
         self._set_results([], "")
 
     async def refresh(self) -> None:
         """Do nothing, because opening the tab must not run its statements."""
 
-    async def _run(self, *, explain: bool = False) -> None:
+    async def _run_editor_sql(self, *, explain: bool = False) -> None:
         if not self._run_button.enabled:
             return
         self._run_button.enabled = False
@@ -86,9 +88,12 @@ class SqlTab:
 
     def _set_results(self, results: list[Result], bookmark: str) -> None:
         """Show the last statement result that has columns, and list the other such results in a drop-down menu."""
-        self._results, self._summary.text = results, _summarize_results(results, bookmark) if results else ""
+        self._results, self._summary_label.text = (
+            results,
+            _summarize_results(results, bookmark) if results else "",
+        )
         options = {
-            index: f"Statement {index + 1}: {counted(len(one.rows), 'row')}"
+            index: f"Statement {index + 1}: {count_with_noun(len(one.rows), 'row')}"
             for index, one in enumerate(results)
             if one.columns
         }
@@ -107,7 +112,8 @@ def _summarize_results(results: list[Result], bookmark: str) -> str:
     meta, returned = results[-1].meta, sum(len(one.rows) for one in results)
     changes, sqlite_ms = sum(one.meta.changes for one in results), sum(one.meta.duration for one in results)
     return (
-        f"{counted(len(results), 'statement')} on {meta.served_by}: {counted(returned, 'row')} returned, "
+        f"{count_with_noun(len(results), 'statement')} on {meta.served_by}: "
+        f"{count_with_noun(returned, 'row')} returned, "
         f"{changes:,} changed, in {meta.timings.round_trip_ms:.2f} ms ({sqlite_ms:.2f} ms in SQLite). "
         f"Bookmark: {bookmark}"
     )

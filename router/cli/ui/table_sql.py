@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raylite.policies.errors import StatementError
-from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
-from raylite.policies.query import OwnSql, Value
-from raylite.policies.sql.tokens import quoted
-from raylite.router.cli.ui.values import MAX_CELL_LENGTH, parse
+from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
+from raylite.policies.query import InternalSqlText, Value
+from raylite.policies.sql.tokens import quote_identifier
+from raylite.router.cli.ui.values import MAX_CELL_LENGTH, parse_cell_input
 from raylite.router.client.sync import Database, Past
 
 QuerySource = Database | Past
 PageRow = Sequence[Value]
 """A row of the table browser's page query: the values of the key columns, and then the values to display."""
 
-UI_QUERY_PREFIX: Final = "/* raylite ui */ "
+UI_QUERY_COMMENT: Final = "/* raylite ui */ "
 """The SQL comment that marks the web UI's own queries, so that the Queries tab can leave them out."""
 FILTER_OPERATORS: Final = {
     "=": "{} IS ?",
@@ -33,13 +33,13 @@ FILTER_OPERATORS: Final = {
 }
 _TEXT_SEARCH_OPERATORS: Final = ("contains", "starts with")
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
-_HIDDEN_COLUMN_CODE: Final = 1
+_TABLE_XINFO_HIDDEN_VALUE: Final = 1
 """The value of `hidden` in `PRAGMA table_xinfo` for a virtual table's hidden column.
 
 Generated columns have higher values.
 """
 _TABLES_SQL: Final = f"""SELECT name, type FROM pragma_table_list
-WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB 'sqlite_*' AND {NOT_VECTOR_OBJECT_SQL}
+WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB 'sqlite_*' AND {EXCLUDE_VECTOR_OBJECTS_SQL}
 ORDER BY name COLLATE NOCASE"""
 _COLUMNS_SQL: Final = """SELECT t.type, t.wr, c.name, c.type, c."notnull", c.dflt_value, c.pk, c.hidden
 FROM pragma_table_list(?1) AS t, pragma_table_xinfo(?1) AS c WHERE t.schema = 'main' ORDER BY c.cid"""
@@ -54,17 +54,17 @@ class BoundSql(NamedTuple):
 
 @dataclass(frozen=True)
 class Column:
-    """A column of a table or view. `key_position` is its position in the primary key, from 1, or 0."""
+    """A column of a table or view. `primary_key_position` is its position in the primary key, from 1, or 0."""
 
     name: str
     type: str = ""
     not_null: bool = False
     default: str | None = None
-    key_position: int = 0
+    primary_key_position: int = 0
     is_generated: bool = False
 
     @property
-    def is_text(self) -> bool:
+    def has_text_affinity(self) -> bool:
         """Whether the column has TEXT affinity."""
         declared = self.type.upper()
         return "INT" not in declared and any(word in declared for word in ("CHAR", "CLOB", "TEXT"))
@@ -96,25 +96,27 @@ class RowFilter:
         return (
             self.text
             if self.operator in _TEXT_SEARCH_OPERATORS
-            else parse(self.text, is_text=self.column.is_text),
+            else parse_cell_input(self.text, is_text=self.column.has_text_affinity),
         )
 
 
 @dataclass(frozen=True)
 class Table:
-    """A table or view. `key` has the columns that identify a row, and is empty if rows cannot be identified."""
+    """A table or view. `key_columns` has the columns that identify a row, and is empty if rows cannot be identified."""
 
     name: str
     columns: tuple[Column, ...]
-    key: tuple[str, ...]
+    key_columns: tuple[str, ...]
 
-    def page(self, filters: Sequence[RowFilter], sort: SortOrder | None, limit: int, offset: int) -> BoundSql:
+    def page_sql(
+        self, filters: Sequence[RowFilter], sort: SortOrder | None, limit: int, offset: int
+    ) -> BoundSql:
         """Build the SELECT for one page of the table browser: the key columns, and then all values.
 
         Long values are truncated to just above the length that a grid cell shows.
         """
         text, params = self._select_sql(
-            [*map(_qualify_column, self.key), *map(_cell_expression, self.columns)], filters, sort
+            [*map(_qualify_column, self.key_columns), *map(_cell_value_sql, self.columns)], filters, sort
         )
         return BoundSql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
 
@@ -124,38 +126,40 @@ class Table:
 
     def keyed_rows_sql(self, limit: int) -> BoundSql:
         """Build the query for the key and the complete values of the first `limit` rows."""
-        names = (*self.key, *(column.name for column in self.columns))
+        names = (*self.key_columns, *(column.name for column in self.columns))
         return BoundSql(
             f"{self._select_sql([*map(_qualify_column, names)], (), None).text} LIMIT ?", (limit,)
         )
 
-    def count(self, filters: Sequence[RowFilter]) -> BoundSql:
+    def count_sql(self, filters: Sequence[RowFilter]) -> BoundSql:
         """Build the query that counts the matching rows."""
         text, params = self._from_where_clause(filters)
         return BoundSql(f"SELECT count(*) {text}", params)
 
-    def insert(self, values: Mapping[str, Value]) -> BoundSql:
+    def insert_sql(self, values: Mapping[str, Value]) -> BoundSql:
         """Build the INSERT of one row. Columns without a value get their defaults."""
-        names, marks = ", ".join(map(quoted, values)), ", ".join("?" * len(values))
+        names, marks = ", ".join(map(quote_identifier, values)), ", ".join("?" * len(values))
         row = f"({names}) VALUES ({marks})" if values else "DEFAULT VALUES"
-        return BoundSql(f"INSERT INTO {quoted(self.name)} {row}", tuple(values.values()))
+        return BoundSql(f"INSERT INTO {quote_identifier(self.name)} {row}", tuple(values.values()))
 
-    def update(self, row: PageRow, column: str, value: Value) -> BoundSql:
+    def update_sql(self, row: PageRow, column: str, value: Value) -> BoundSql:
         """Build the UPDATE of one value in one row."""
         where, params = self._row_condition(row)
-        assignment = f"{quoted(column)} = ?{len(params) + 1}"
-        return BoundSql(f"UPDATE {quoted(self.name)} AS t SET {assignment} WHERE {where}", (*params, value))
+        assignment = f"{quote_identifier(column)} = ?{len(params) + 1}"
+        return BoundSql(
+            f"UPDATE {quote_identifier(self.name)} AS t SET {assignment} WHERE {where}", (*params, value)
+        )
 
-    def delete(self, row: PageRow) -> BoundSql:
+    def delete_sql(self, row: PageRow) -> BoundSql:
         """Build the DELETE of one row."""
         where, params = self._row_condition(row)
-        return BoundSql(f"DELETE FROM {quoted(self.name)} AS t WHERE {where}", params)
+        return BoundSql(f"DELETE FROM {quote_identifier(self.name)} AS t WHERE {where}", params)
 
     def _select_sql(
         self, expressions: Sequence[str], filters: Sequence[RowFilter], sort: SortOrder | None
     ) -> BoundSql:
         # The key breaks ties. Otherwise a row could appear on two pages, or on none.
-        names = (self.columns[sort.column].name, *self.key) if sort else self.key
+        names = (self.columns[sort.column].name, *self.key_columns) if sort else self.key_columns
         direction = " DESC" if sort and sort.descending else ""
         order = ", ".join(_qualify_column(name) + direction for name in names)
         text, params = self._from_where_clause(filters)
@@ -166,7 +170,7 @@ class Table:
             FILTER_OPERATORS[one.operator].format(_qualify_column(one.column.name)) for one in filters
         )
         params = tuple(value for one in filters for value in one.params)
-        return BoundSql(f"FROM {quoted(self.name)} AS t{where and f' WHERE {where}'}", params)
+        return BoundSql(f"FROM {quote_identifier(self.name)} AS t{where and f' WHERE {where}'}", params)
 
     def _row_condition(self, row: PageRow) -> BoundSql:
         """Return a WHERE condition that matches this row, but not another row that has since been given its rowid.
@@ -174,8 +178,11 @@ class Table:
         SQLite reuses the rowid of a deleted row, and VACUUM renumbers rows. So the primary key must match too, or
         all values if the table has no primary key.
         """
-        params, cells = [*row[: len(self.key)]], [*zip(self.columns, row[len(self.key) :], strict=True)]
-        compared = [cell for cell in cells if cell[0].key_position] or cells
+        params, cells = (
+            [*row[: len(self.key_columns)]],
+            [*zip(self.columns, row[len(self.key_columns) :], strict=True)],
+        )
+        compared = [cell for cell in cells if cell[0].primary_key_position] or cells
         marks: list[str] = []
         for _, value in compared:
             mark = f"?{len(params) + 1}"
@@ -185,29 +192,29 @@ class Table:
             else:
                 marks.append(mark)
                 params.append(value)
-        shown = ", ".join(_cell_expression(column) for column, _ in compared)
+        shown = ", ".join(_cell_value_sql(column) for column, _ in compared)
         return BoundSql(f"{self._key_condition()} AND ({shown}) IS ({', '.join(marks)})", params)
 
     def _key_condition(self) -> str:
         # A primary key can distinguish texts that its column's collation does not. The first test uses the index.
-        assert self.key, "only rows with a key can be changed"
+        assert self.key_columns, "only rows with a key can be changed"
         return " AND ".join(
             f"{name} = ?{number} AND {name} = ?{number} COLLATE BINARY"
-            for number, name in enumerate(map(_qualify_column, self.key), 1)
+            for number, name in enumerate(map(_qualify_column, self.key_columns), 1)
         )
 
 
 def _qualify_column(column: str) -> str:
     """Return a column name with the table alias. Without it, SQLite can read an unknown quoted name as a string."""
-    return f"t.{quoted(column)}"
+    return f"t.{quote_identifier(column)}"
 
 
-def _cell_expression(column: Column) -> str:
+def _cell_value_sql(column: Column) -> str:
     name = _qualify_column(column.name)
-    return f"CASE WHEN octet_length({name}) > {MAX_CELL_LENGTH} THEN {_shortening_expression(name)} ELSE {name} END"
+    return f"CASE WHEN octet_length({name}) > {MAX_CELL_LENGTH} THEN {_truncated_value_sql(name)} ELSE {name} END"
 
 
-def _shortening_expression(name: str) -> str:
+def _truncated_value_sql(name: str) -> str:
     # `substr` ends a text at a NUL character. The cell would then look complete, and could be edited.
     head = f"substr({name}, 1, {MAX_CELL_LENGTH + 1})"
     return f"iif(typeof({name}) = 'text' AND instr({name}, char(0)), {head} || char(0), {head})"
@@ -215,12 +222,12 @@ def _shortening_expression(name: str) -> str:
 
 def list_tables(source: QuerySource) -> dict[str, str]:
     """Return the type of each of the user's tables and views, by name: `table`, `virtual` or `view`."""
-    return {str(name): str(kind) for name, kind in fetch(source, BoundSql(_TABLES_SQL))}
+    return {str(name): str(kind) for name, kind in fetch_rows(source, BoundSql(_TABLES_SQL))}
 
 
-def describe(source: QuerySource, name: str) -> Table:
+def describe_table(source: QuerySource, name: str) -> Table:
     """Read the columns and the key of a table or view. Raise `StatementError` if it does not exist."""
-    found = fetch(source, BoundSql(_COLUMNS_SQL, (name,)))
+    found = fetch_rows(source, BoundSql(_COLUMNS_SQL, (name,)))
     if not found:
         raise StatementError(f"no such table: {name}")
     columns = tuple(
@@ -229,18 +236,20 @@ def describe(source: QuerySource, name: str) -> Table:
             int(position or 0), bool(hidden),
         )
         for _, _, column, declared, not_null, default, position, hidden in found
-        if hidden != _HIDDEN_COLUMN_CODE
+        if hidden != _TABLE_XINFO_HIDDEN_VALUE
     )  # fmt: skip
     kind, without_rowid = found[0][:2]
     if kind == "view":
         return Table(name, columns, ())
     if without_rowid:
-        key = sorted((one for one in columns if one.key_position), key=lambda one: one.key_position)
+        key = sorted(
+            (one for one in columns if one.primary_key_position), key=lambda one: one.primary_key_position
+        )
         return Table(name, columns, tuple(one.name for one in key))
     taken = {str(row[2]).lower() for row in found}
     return Table(name, columns, tuple(one for one in _ROWID_NAMES if one not in taken)[:1])
 
 
-def fetch(source: QuerySource, sql: BoundSql, timeout: float | None = None) -> list[list[Value]]:
+def fetch_rows(source: QuerySource, sql: BoundSql, timeout: float | None = None) -> list[list[Value]]:
     """Run a statement and return its rows."""
-    return source.prepare(OwnSql(UI_QUERY_PREFIX + sql.text)).bind(*sql.params).raw(timeout=timeout)
+    return source.prepare(InternalSqlText(UI_QUERY_COMMENT + sql.text)).bind(*sql.params).raw(timeout=timeout)

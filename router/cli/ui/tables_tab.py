@@ -16,34 +16,39 @@ from typing import Any, Final
 from nicegui import ui
 
 from raylite.policies.errors import Error
-from raylite.policies.query import OwnSql, Value
-from raylite.router.cli.printing.wording import counted
+from raylite.policies.query import InternalSqlText, Value
+from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.ui.dialogs import ask_for_row, confirm
-from raylite.router.cli.ui.downloads import FORMATS, Downloads, download_button, write_rows
+from raylite.router.cli.ui.downloads import (
+    SUFFIXES_BY_DOWNLOAD_FORMAT,
+    Downloads,
+    download_button,
+    write_rows,
+)
 from raylite.router.cli.ui.filter_bar import FilterBar
 from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
 from raylite.router.cli.ui.parts import (
-    FIELD_PROPS,
-    action,
-    run_or_notify,
+    INPUT_FIELD_PROPS,
+    add_table_select,
+    add_toolbar,
+    add_toolbar_button,
+    run_or_show_error,
     show_problems,
-    table_select,
-    toolbar,
 )
 from raylite.router.cli.ui.table_sql import (
-    UI_QUERY_PREFIX,
+    UI_QUERY_COMMENT,
     BoundSql,
     QuerySource,
     SortOrder,
     Table,
-    describe,
-    fetch,
+    describe_table,
+    fetch_rows,
     list_tables,
 )
-from raylite.router.cli.ui.values import INPUT_HINT, editable_text, parse
+from raylite.router.cli.ui.values import CELL_INPUT_HINT, editable_text, parse_cell_input
 from raylite.router.client.sync import Database, Past
 
-COUNT_TIMEOUT_SECONDS: Final = 5.0
+ROW_COUNT_TIMEOUT_SECONDS: Final = 5.0
 """The timeout for counting the rows that match the table browser's filters. After it, the page shows no total."""
 
 
@@ -52,36 +57,36 @@ class TablesTab:
 
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._downloads = database, downloads
-        self._source: QuerySource = database
+        self._query_source: QuerySource = database
         self._requested_table_name: str | None = None
         self._table: Table | None = None
-        self._sort: SortOrder | None = None
+        self._sort_order: SortOrder | None = None
         self._rows: dict[str, Sequence[Value]] = {}
-        self._total: int | None = None
+        self._total_row_count: int | None = None
         self._selected_row_ids: list[str] = []
         self._has_grid_columns = False
         self._lock = asyncio.Lock()  # requests take effect in the order of the clicks
-        with toolbar():
-            self._table_select = table_select().on_value_change(self._on_table_chosen)
+        with add_toolbar():
+            self._table_select = add_table_select().on_value_change(self._on_table_chosen)
             self._as_of_input = (
-                ui.input("As of (time or bookmark)").props(f"{FIELD_PROPS} clearable").classes("w-80")
+                ui.input("As of (time or bookmark)").props(f"{INPUT_FIELD_PROPS} clearable").classes("w-80")
             )
             self._as_of_input.on("keydown.enter", self.refresh).on("clear", self.refresh)
-            action("Refresh", "refresh", self.refresh)
+            add_toolbar_button("Refresh", "refresh", self.refresh)
             ui.space()
-            self._add_button = action("Add row", "add", self._add)
-            self._delete_button = action("Delete rows", "delete", self._delete_selected_rows)
-            self._download_button = download_button(FORMATS, self._download)
-        self._filters = FilterBar(self._restart)
+            self._add_button = add_toolbar_button("Add row", "add", self._add_row)
+            self._delete_button = add_toolbar_button("Delete rows", "delete", self._delete_selected_rows)
+            self._download_button = download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
+        self._filter_bar = FilterBar(self._reload_from_first_page)
         self._error_panel = ui.column().classes("w-full empty:hidden")
         self._grid = DataGrid(self._set_sort)
         self._grid.on_selection(self._on_rows_selected)
         self._grid.element.on("cellEditRequest", self._on_cell_edited, ["rowId", "colId", "newValue"])
-        with toolbar():
-            self._pager = Pager(self._turn_page)
+        with add_toolbar():
+            self._pager = Pager(self._show_current_page)
             ui.space()
-            self._hint = ui.label().classes("text-xs opacity-70")
-        self._open(None, database)
+            self._hint_label = ui.label().classes("text-xs opacity-70")
+        self._open_table(None, database)
 
     async def refresh(self) -> None:
         """Read the list of tables and the current page again."""
@@ -95,107 +100,116 @@ class TablesTab:
                 )
                 self._requested_table_name = name
                 self._table_select.set_options(names, value=name)
-                table = None if name is None else await asyncio.to_thread(describe, source, name)
+                table = None if name is None else await asyncio.to_thread(describe_table, source, name)
             except Error as error:
-                self._open(None, self._database)
+                self._open_table(None, self._database)
                 show_problems(self._error_panel, [str(error)])
                 return
-            self._open(table, source)
-            await self._load()
-        await self._count()
+            self._open_table(table, source)
+            await self._load_page()
+        await self._count_matching_rows()
 
     async def _on_table_chosen(self) -> None:
         if self._table_select.value not in (None, self._requested_table_name):
             await self.refresh()
 
-    def _open(self, table: Table | None, source: QuerySource) -> None:
+    def _open_table(self, table: Table | None, source: QuerySource) -> None:
         """Show a table from the current or an earlier database state.
 
         Keep the filters, sorting and page if possible.
         """
         was_editable, is_same = self._is_editable, table is not None and table == self._table
-        self._table, self._source, self._total = table, source, None
+        self._table, self._query_source, self._total_row_count = table, source, None
         if not is_same:
-            self._filters.reset(table.columns if table else ())
+            self._filter_bar.reset(table.columns if table else ())
         if not is_same or was_editable != self._is_editable:
-            self._sort, self._rows, self._selected_row_ids, self._has_grid_columns = None, {}, [], False
+            self._sort_order, self._rows, self._selected_row_ids, self._has_grid_columns = None, {}, [], False
             self._pager.clear()
-            self._grid.reset((), {})
+            self._grid.set_columns_and_rows((), {})
         self._add_button.enabled, self._download_button.enabled = self._is_editable, table is not None
         self._on_rows_selected(self._selected_row_ids)
         if self._is_editable:
-            self._hint.text = f"Double-click a cell to edit it. {INPUT_HINT}"
+            self._hint_label.text = f"Double-click a cell to edit it. {CELL_INPUT_HINT}"
         elif isinstance(source, Past):
-            self._hint.text = f"Read-only state at bookmark {source.bookmark}"
+            self._hint_label.text = f"Read-only state at bookmark {source.bookmark}"
         else:
-            self._hint.text = "Read-only: these rows have no key." if table else ""
+            self._hint_label.text = "Read-only: these rows have no key." if table else ""
 
     @property
     def _is_editable(self) -> bool:
-        return self._source is self._database and self._table is not None and bool(self._table.key)
+        return (
+            self._query_source is self._database and self._table is not None and bool(self._table.key_columns)
+        )
 
     async def _set_sort(self, sort: SortOrder | None) -> None:
         if sort is not None and (self._table is None or sort.column >= len(self._table.columns)):
             return  # the click was on the previous table
-        self._sort, self._pager.offset = sort, 0
-        await self._turn_page()
+        self._sort_order, self._pager.offset = sort, 0
+        await self._show_current_page()
 
-    async def _restart(self) -> None:
-        self._pager.offset, self._total = 0, None
-        await self._turn_page()
-        await self._count()
+    async def _reload_from_first_page(self) -> None:
+        self._pager.offset, self._total_row_count = 0, None
+        await self._show_current_page()
+        await self._count_matching_rows()
 
-    async def _turn_page(self) -> None:
+    async def _show_current_page(self) -> None:
         async with self._lock:
-            await self._load()
+            await self._load_page()
             self._grid.scroll_to_top()
 
-    async def _load(self) -> None:
+    async def _load_page(self) -> None:
         show_problems(self._error_panel, [])
         if (table := self._table) is None:
-            self._hint.text = "This database has no tables. Create one in the SQL tab."
+            self._hint_label.text = "This database has no tables. Create one in the SQL tab."
             return
         offset, found = self._pager.offset, []
         try:
-            sql = table.page(self._filters.applied, self._sort, PAGE_ROWS + 1, offset)
-            found = await asyncio.to_thread(fetch, self._source, sql)
+            sql = table.page_sql(self._filter_bar.active_filters, self._sort_order, PAGE_ROWS + 1, offset)
+            found = await asyncio.to_thread(fetch_rows, self._query_source, sql)
         except Error as error:
             show_problems(self._error_panel, [str(error)])
-            self._total = None
+            self._total_row_count = None
         else:
             if offset and not found:  # the rows of this page were deleted
                 self._pager.offset = 0
-                await self._load()
+                await self._load_page()
                 return
             if len(found) <= PAGE_ROWS:
-                self._total = offset + len(found)
-            elif self._total is not None and self._total < offset + len(found):  # the table has grown
-                self._total = None
-        split, has_more = len(table.key), len(found) > PAGE_ROWS
+                self._total_row_count = offset + len(found)
+            elif self._total_row_count is not None and self._total_row_count < offset + len(
+                found
+            ):  # the table has grown
+                self._total_row_count = None
+        split, has_more = len(table.key_columns), len(found) > PAGE_ROWS
         self._rows = {
             _row_id(table.name, row[:split] or number): row
             for number, row in enumerate(found[:PAGE_ROWS], offset)
         }
         cells = {key: row[split:] for key, row in self._rows.items()}
         if self._has_grid_columns:
-            self._grid.show(cells)
+            self._grid.show_rows(cells)
         else:
-            self._grid.reset(table.columns, cells, editable=self._is_editable)
+            self._grid.set_columns_and_rows(table.columns, cells, editable=self._is_editable)
         self._has_grid_columns = True
-        self._pager.show(len(cells), self._total, has_more=has_more)
+        self._pager.show_position(len(cells), self._total_row_count, has_more=has_more)
 
-    async def _count(self) -> None:
+    async def _count_matching_rows(self) -> None:
         """Count the matching rows and show the total. The count runs outside the lock, because it can be slow."""
-        table, source, filters = asked = self._table, self._source, self._filters.applied
-        if table is None or self._total is not None:
+        table, source, filters = asked = self._table, self._query_source, self._filter_bar.active_filters
+        if table is None or self._total_row_count is not None:
             return
         with suppress(Error):
-            found = await asyncio.to_thread(fetch, source, table.count(filters), COUNT_TIMEOUT_SECONDS)
+            found = await asyncio.to_thread(
+                fetch_rows, source, table.count_sql(filters), ROW_COUNT_TIMEOUT_SECONDS
+            )
             async with self._lock:
-                if asked == (self._table, self._source, self._filters.applied) and self._total is None:
-                    self._total = int(found[0][0] or 0)
-                    has_more = self._pager.offset + PAGE_ROWS < self._total
-                    self._pager.show(len(self._rows), self._total, has_more=has_more)
+                if (
+                    asked == (self._table, self._query_source, self._filter_bar.active_filters)
+                    and self._total_row_count is None
+                ):
+                    self._total_row_count = int(found[0][0] or 0)
+                    has_more = self._pager.offset + PAGE_ROWS < self._total_row_count
+                    self._pager.show_position(len(self._rows), self._total_row_count, has_more=has_more)
 
     def _on_rows_selected(self, ids: list[str]) -> None:
         self._selected_row_ids = ids
@@ -206,11 +220,13 @@ class TablesTab:
         if table is None or row is None or not self._is_editable:
             ui.notify("Not saved: the row is no longer on this page.", type="warning")
             return
-        index, split = int(event.args["colId"]), len(table.key)
+        index, split = int(event.args["colId"]), len(table.key_columns)
         column = table.columns[index]
-        if text == editable_text(row[split + index], is_text=column.is_text):
+        if text == editable_text(row[split + index], is_text=column.has_text_affinity):
             return
-        changes = await self._write([table.update(row, column.name, parse(text, is_text=column.is_text))])
+        changes = await self._write_or_show_error(
+            [table.update_sql(row, column.name, parse_cell_input(text, is_text=column.has_text_affinity))]
+        )
         if changes is not None:
             ui.notify(
                 "Saved"
@@ -219,11 +235,13 @@ class TablesTab:
             )
         await self.refresh()
 
-    async def _add(self) -> None:
+    async def _add_row(self) -> None:
         if (table := self._table) is None:
             return
 
-        changes = await ask_for_row(table, lambda values: self._apply([table.insert(values)]))
+        changes = await ask_for_row(
+            table, lambda values: self._run_in_transaction([table.insert_sql(values)])
+        )
         if changes is not None:
             ui.notify("Added 1 row" if changes else "Not added: the table ignored the row.")
             await self.refresh()
@@ -232,34 +250,40 @@ class TablesTab:
         if (table := self._table) is None:
             return
         rows = [self._rows[one] for one in self._selected_row_ids if one in self._rows]
-        if rows and await confirm(f"Delete {counted(len(rows), 'row')} from {table.name}?", "Delete"):
-            if (changes := await self._write([table.delete(row) for row in rows])) is not None:
+        if rows and await confirm(f"Delete {count_with_noun(len(rows), 'row')} from {table.name}?", "Delete"):
+            if (
+                changes := await self._write_or_show_error([table.delete_sql(row) for row in rows])
+            ) is not None:
                 others = (
                     " This includes the effects of foreign keys and triggers." if changes > len(rows) else ""
                 )
-                ui.notify(f"{counted(changes, 'row')} affected.{others}")
+                ui.notify(f"{count_with_noun(changes, 'row')} affected.{others}")
             await self.refresh()
 
-    async def _write(self, statements: Sequence[BoundSql]) -> int | None:
+    async def _write_or_show_error(self, statements: Sequence[BoundSql]) -> int | None:
         """Run statements in one transaction. Return the number of changes, or None after showing an error."""
         async with self._lock:
-            return await run_or_notify(partial(self._apply, statements))
+            return await run_or_show_error(partial(self._run_in_transaction, statements))
 
-    def _apply(self, statements: Sequence[BoundSql]) -> int:
+    def _run_in_transaction(self, statements: Sequence[BoundSql]) -> int:
         """Run statements in one transaction, and return the number of changes."""
         bound = [self._database.prepare(text).bind(*params) for text, params in statements]
         return sum(one.meta.changes for one in self._database.batch(bound))
 
-    async def _download(self, form: str) -> None:
+    async def _download_rows(self, form: str) -> None:
         if (table := self._table) is not None:
             write = partial(
-                _write_table, self._source, table, table.rows(self._filters.applied, self._sort), form
+                _write_table_to_file,
+                self._query_source,
+                table,
+                table.rows(self._filter_bar.active_filters, self._sort_order),
+                form,
             )
-            await self._downloads.offer(f"{table.name}.{FORMATS[form]}", write)
+            await self._downloads.start_download(f"{table.name}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write)
 
 
-def _write_table(source: QuerySource, table: Table, sql: BoundSql, form: str, path: Path) -> None:
-    with source.prepare(OwnSql(UI_QUERY_PREFIX + sql.text)).bind(*sql.params).stream() as stream:
+def _write_table_to_file(source: QuerySource, table: Table, sql: BoundSql, form: str, path: Path) -> None:
+    with source.prepare(InternalSqlText(UI_QUERY_COMMENT + sql.text)).bind(*sql.params).stream() as stream:
         write_rows(path, form, [column.name for column in table.columns], stream)
 
 

@@ -10,14 +10,20 @@ from functools import partial
 
 from nicegui import ui
 
-from raylite.router.cli.printing.wording import counted
+from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.ui.dialogs import ask_for_text, confirm
-from raylite.router.cli.ui.difference import COMPARED_ROWS, compare_table
+from raylite.router.cli.ui.difference import MAX_COMPARED_ROWS, compare_table
 from raylite.router.cli.ui.downloads import Downloads
-from raylite.router.cli.ui.parts import FIELD_PROPS, action, run_or_notify, table_select, toolbar
+from raylite.router.cli.ui.parts import (
+    INPUT_FIELD_PROPS,
+    add_table_select,
+    add_toolbar,
+    add_toolbar_button,
+    run_or_show_error,
+)
 from raylite.router.cli.ui.result_view import ResultView
 from raylite.router.cli.ui.table_sql import list_tables
-from raylite.router.client.moments import describe, format_time_us
+from raylite.router.client.moments import describe_point_in_time, format_time_us
 from raylite.router.client.sync import Database
 
 
@@ -26,87 +32,92 @@ class TimeTravelTab:
 
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._undo_bookmark = database, ""
-        with toolbar():
+        with add_toolbar():
             self._restore_point_input = (
-                ui.input("Time (UTC) or bookmark").props(FIELD_PROPS).classes("w-[34rem] max-w-full")
+                ui.input("Time (UTC) or bookmark").props(INPUT_FIELD_PROPS).classes("w-[34rem] max-w-full")
             )
-            self._slider = ui.slider(min=0, max=1, step=1).classes("flex-1 min-w-[12rem] mx-3")
-            self._slider.on("update:model-value", lambda event: self._set_time(1000 * event.args))
+            self._time_slider = ui.slider(min=0, max=1, step=1).classes("flex-1 min-w-[12rem] mx-3")
+            self._time_slider.on(
+                "update:model-value", lambda event: self._set_restore_time(1000 * event.args)
+            )
         self._range_label = ui.label().classes("text-xs opacity-70")
-        with toolbar():
-            self._table_select = table_select()
-            action("Compare with now", "difference", self._compare)
+        with add_toolbar():
+            self._table_select = add_table_select()
+            add_toolbar_button("Compare with now", "difference", self._compare_with_present)
             ui.space()
-            action("Fork from this point", "fork_right", self._fork)
-            action("Restore to this point", "history", self._restore).props("color=negative")
-        with toolbar() as self._undo_toolbar:
+            add_toolbar_button("Fork from this point", "fork_right", self._fork)
+            add_toolbar_button("Restore to this point", "history", self._restore).props("color=negative")
+        with add_toolbar() as self._undo_toolbar:
             self._undo_label = ui.label().classes("text-sm [overflow-wrap:anywhere]")
-            action("Undo the restore", "undo", self._undo)
+            add_toolbar_button("Undo the restore", "undo", self._undo_restore)
         self._undo_toolbar.visible = False
-        self._summary = ui.label().classes("text-sm empty:hidden")
+        self._summary_label = ui.label().classes("text-sm empty:hidden")
         self._difference_view = ResultView(downloads, "changes")
 
     async def refresh(self) -> None:
         """Read the tables and the range of restore points again."""
-        found = await run_or_notify(partial(list_tables, self._database)) or {}
+        found = await run_or_show_error(partial(list_tables, self._database)) or {}
         names, chosen = [name for name, kind in found.items() if kind != "view"], self._table_select.value
         self._table_select.set_options(names, value=chosen if chosen in names else next(iter(names), None))
-        if (span := await run_or_notify(self._database.span)) is None:
+        if (span := await run_or_show_error(self._database.span)) is None:
             return
         self._range_label.text = (
             f"Restore points range from {format_time_us(span.oldest_us)} to {format_time_us(span.newest_us)}."
         )
         # Rounding up keeps the first and the last entry within the slider's milliseconds.
         oldest_ms, newest_ms = span.oldest_us // 1000 + 1, span.newest_us // 1000 + 1
-        self._slider.props.update(min=oldest_ms, max=max(newest_ms, oldest_ms + 1))
+        self._time_slider.props.update(min=oldest_ms, max=max(newest_ms, oldest_ms + 1))
         if not self._restore_point_input.value:
-            self._slider.value = newest_ms
-            self._set_time(1000 * newest_ms)
+            self._time_slider.value = newest_ms
+            self._set_restore_time(1000 * newest_ms)
 
-    def _set_time(self, time_us: int) -> None:
+    def _set_restore_time(self, time_us: int) -> None:
         self._restore_point_input.value = format_time_us(time_us)
 
     @property
     def _restore_point(self) -> str:
         return str(self._restore_point_input.value or "").strip()
 
-    async def _compare(self) -> None:
+    async def _compare_with_present(self) -> None:
         name, point, database = self._table_select.value, self._restore_point, self._database
-        self._summary.text = ""
+        self._summary_label.text = ""
         self._difference_view.show((), ())
         if (
             name is None
-            or (found := await run_or_notify(lambda: compare_table(database.at(point), database, name)))
+            or (found := await run_or_show_error(lambda: compare_table(database.at(point), database, name)))
             is None
         ):
             return
         counts = Counter(row[0] for row in found.rows)
-        limit = f" Only the first {COMPARED_ROWS:,} rows were compared." if found.is_partial else ""
-        self._summary.text = (
-            f"Since {describe(point)}: {counted(counts['deleted'], 'row')} deleted, {counts['added']:,} added, "
+        limit = f" Only the first {MAX_COMPARED_ROWS:,} rows were compared." if found.is_partial else ""
+        self._summary_label.text = (
+            f"Since {describe_point_in_time(point)}: {count_with_noun(counts['deleted'], 'row')} "
+            f"deleted, {counts['added']:,} added, "
             f"{counts['changed']:,} changed.{limit}"
         )
         self._difference_view.show(["change", *found.columns], found.rows)
 
     async def _fork(self) -> None:
         name = await ask_for_text("Name of the new database", "Fork")
-        if name and (fork := await run_or_notify(partial(self._database.fork, name, self._restore_point))):
+        if name and (
+            fork := await run_or_show_error(partial(self._database.fork, name, self._restore_point))
+        ):
             ui.navigate.to(f"/database/{fork.name}")
 
     async def _restore(self) -> None:
         await self._restore_to(self._restore_point)
 
-    async def _undo(self) -> None:
+    async def _undo_restore(self) -> None:
         await self._restore_to(self._undo_bookmark)
 
     async def _restore_to(self, point: str) -> None:
-        if (understood := await run_or_notify(partial(describe, point))) is None:
+        if (understood := await run_or_show_error(partial(describe_point_in_time, point))) is None:
             return
         question = f"Restore all tables of {self._database.name} to {understood}? You can undo the restore."
         if await confirm(question, "Restore") and (
-            done := await run_or_notify(partial(self._database.restore, point))
+            done := await run_or_show_error(partial(self._database.restore, point))
         ):
-            self._undo_bookmark, self._undo_toolbar.visible, self._summary.text = done.undo, True, ""
+            self._undo_bookmark, self._undo_toolbar.visible, self._summary_label.text = done.undo, True, ""
             self._undo_label.text = (
                 f"The database was restored. Its previous state has the bookmark {done.undo}."
             )

@@ -10,7 +10,7 @@ from raylite.policies.query import Value
 
 MAX_CELL_LENGTH: Final = 2000
 """The maximum number of characters or bytes that a cell shows. A longer value cannot be edited in a grid."""
-INPUT_HINT: Final = "Type NULL for NULL and x'00ff' for a blob. Single quotes force text, as in 'NULL'."
+CELL_INPUT_HINT: Final = "Type NULL for NULL and x'00ff' for a blob. Single quotes force text, as in 'NULL'."
 
 _BLOB_LITERAL: Final = re.compile(r"[xX]'((?:[0-9a-fA-F]{2})*)'")
 _STRING_LITERAL: Final = re.compile(r"'((?:[^']|'')*)'")
@@ -20,7 +20,7 @@ _UNEDITABLE_CHARACTERS: Final = re.compile("[\0\r\ud800-\udfff]")
 """Matches the characters that a browser's text field would change."""
 
 
-def parse(text: str, *, is_text: bool) -> Value:
+def parse_cell_input(text: str, *, is_text: bool) -> Value:
     """Convert the text that a user typed in the web UI to a SQLite value.
 
     In a column with TEXT affinity, digits stay text.
@@ -52,17 +52,21 @@ def display_value(value: Value) -> str:
 
 
 def editable_text(value: Value, *, is_text: bool) -> str | None:
-    """Return a text that `parse` turns back into exactly this value, or None if a text field cannot hold one."""
+    """Return a text that `parse_cell_input` turns back into exactly this value, or None if a text field cannot hold
+    one.
+    """
     if isinstance(value, str | bytes) and len(value) > MAX_CELL_LENGTH:
         return None
     if not isinstance(value, str):
         return display_value(value)
     if _UNEDITABLE_CHARACTERS.search(value):
         return None
-    return value if parse(value, is_text=is_text) == value else "'" + value.replace("'", "''") + "'"
+    return (
+        value if parse_cell_input(value, is_text=is_text) == value else "'" + value.replace("'", "''") + "'"
+    )
 
 
-def kind_of(value: Value) -> str:
+def value_kind(value: Value) -> str:
     """Return the kind of a SQLite value: `null`, `number`, `text` or `blob`."""
     if value is None:
         return "null"
@@ -71,4 +75,4 @@ def kind_of(value: Value) -> str:
 
 def sort_key(value: Value) -> tuple[int, int | float | str | bytes]:
     """Return a key that orders values as SQLite's BINARY collation does."""
-    return ("null", "number", "text", "blob").index(kind_of(value)), 0 if value is None else value
+    return ("null", "number", "text", "blob").index(value_kind(value)), 0 if value is None else value

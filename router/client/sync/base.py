@@ -13,10 +13,10 @@ from raylite.policies.query import Mode
 from raylite.policies.query import Statement as SqlStatement
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import background
-from raylite.router.execution.parameters import checked_batch, timeout_seconds
+from raylite.router.execution.parameters import resolve_timeout_seconds, validate_batch_size
 from raylite.router.execution.results import TimedAnswer
 from raylite.router.execution.transactions import TransactionExecutor
-from raylite.router.features.calls.asker import FunctionAsker, run_unsuspended
+from raylite.router.features.calls.asker import FunctionQueryExecutor, run_without_event_loop
 from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ class BlockingHandle:
         self._asker, self._seconds = asker, seconds
 
     def _resolve_timeout(self, timeout: float | None) -> float:
-        return timeout_seconds(timeout, self._seconds, self._asker.config)
+        return resolve_timeout_seconds(timeout, self._seconds, self._asker.config)
 
     def _wait(
         self, ask: Callable[[float, WritePermit], Coroutine[object, object, T]], timeout: float | None
@@ -41,10 +41,10 @@ class BlockingHandle:
         `BackgroundLoop.run` raises that error for any work that is cut off by a shutdown or by a blocked event loop.
         """
         seconds, permit = self._resolve_timeout(timeout), WritePermit()
-        if isinstance(self._asker, FunctionAsker):
-            return run_unsuspended(ask(seconds, permit))
+        if isinstance(self._asker, FunctionQueryExecutor):
+            return run_without_event_loop(ask(seconds, permit))
         try:
-            return background.run(ask(seconds, permit), seconds + limits.THREAD_GRACE_SECONDS)
+            return background.run(ask(seconds, permit), seconds + limits.BLOCKING_CALL_GRACE_SECONDS)
         except Invalid as error:  # the frames of the event loop say nothing about a mistake in the query
             raise error.with_traceback(None) from error.__cause__
         except OutcomeUnknown as error:
@@ -58,11 +58,11 @@ class BlockingHandle:
     async def _run(
         self, mode: Mode, texts: Sequence[SqlStatement], seconds: float, permit: WritePermit
     ) -> TimedAnswer:
-        return await self._asker.ask(mode, checked_batch(texts), seconds, permit)
+        return await self._asker.run_query(mode, validate_batch_size(texts), seconds, permit)
 
 
 def call_soon_in_background(callback: Callable[[], None]) -> None:
     """Schedule a rollback on the background loop. If the loop has ended, so have its connections and transactions."""
-    if (loop := background.running) is not None:
+    if (loop := background.loop_if_started) is not None:
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(callback)

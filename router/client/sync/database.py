@@ -12,7 +12,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import TransactionLost
-from raylite.policies.features.feed import Alteration
+from raylite.policies.features.feed import FeedSettingsChange
 from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.query import Mode
 from raylite.policies.session import FIRST_UNCONSTRAINED
@@ -23,10 +23,10 @@ from raylite.router.client.sync.past import Past
 from raylite.router.client.sync.session import DatabaseOrSession, Session
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
-from raylite.router.execution.background import background, run_read_only
-from raylite.router.execution.parameters import checked_statement, timeout_seconds
+from raylite.router.execution.background import background, run_read_only_coroutine
+from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.router.execution.results import Result, results_of
-from raylite.router.features.feed.settings import alter_feed, retention_alteration, validate_table_names
+from raylite.router.features.feed.settings import alter_feed, build_retention_alteration, validate_table_names
 from raylite.router.features.files.tables.options import Loaded
 from raylite.router.features.files.transfer.common import Exported, ImportedFile, ProgressCallback
 
@@ -72,7 +72,7 @@ class Database(DatabaseOrSession):
     def _maintenance_timeout_seconds(self) -> float:
         """How long a thread waits for a restore or verification. A low limit for queries does not shorten the wait."""
         longest = max(self._asker.config.max_query_seconds, DEFAULT_CONFIG.max_query_seconds)
-        return longest + limits.START_SECONDS
+        return longest + limits.ACTOR_START_TIMEOUT_SECONDS
 
     def prepare(self, sql: str) -> Statement:
         """Create a statement that runs on the primary.
@@ -139,7 +139,9 @@ class Database(DatabaseOrSession):
             db.exec("CREATE TABLE items (name TEXT); CREATE INDEX items_name ON items (name)")
             ```
         """
-        asked = self._wait(partial(self._run, Mode.SCRIPT, (checked_statement(Mode.SCRIPT, sql),)), timeout)
+        asked = self._wait(
+            partial(self._run, Mode.SCRIPT, (build_validated_statement(Mode.SCRIPT, sql),)), timeout
+        )
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> Session:
@@ -216,9 +218,9 @@ class Database(DatabaseOrSession):
                 with self.transaction() as transaction:
                     return work(transaction)
             except TransactionLost:
-                if boottime() + limits.RETRY_SECONDS > until:
+                if boottime() + limits.RETRY_DELAY_SECONDS > until:
                     raise
-            machine.here.sleep(limits.RETRY_SECONDS * machine.here.random())
+            machine.current_machine.sleep(limits.RETRY_DELAY_SECONDS * machine.current_machine.random())
 
     def at(self, moment: Moment, *, anywhere: bool = False) -> Past:
         """Return a read-only view of the database at an earlier bookmark or time. Time travel needs cold storage.
@@ -246,7 +248,9 @@ class Database(DatabaseOrSession):
             ```
         """
         work = self._inner.at(moment, anywhere=anywhere)
-        inner = run_read_only(work, limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
+        inner = run_read_only_coroutine(
+            work, limits.COLD_FLUSH_TIMEOUT_SECONDS + limits.ACTOR_START_TIMEOUT_SECONDS
+        )
         return Past(inner, self._seconds)
 
     def restore(self, moment: Moment) -> Restored:
@@ -305,7 +309,7 @@ class Database(DatabaseOrSession):
             assert db.prepare("SELECT count(*) AS n FROM orders").first("n") == 2
             ```
         """
-        seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
+        seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
         return Database(background.run(self._inner.fork(name, moment, placement=placement), seconds))
 
     def verify(self) -> Verified:
@@ -324,7 +328,7 @@ class Database(DatabaseOrSession):
             assert not db.verify().problems
             ```
         """
-        return run_read_only(self._inner.verify(), self._maintenance_timeout_seconds)
+        return run_read_only_coroutine(self._inner.verify(), self._maintenance_timeout_seconds)
 
     def span(self) -> TimeSpan:
         """Return the earliest and latest points in the database's history that `at`, `restore` and `fork` can use.
@@ -335,7 +339,9 @@ class Database(DatabaseOrSession):
             NotAllowed: Cold storage is disabled.
             Unreachable: The primary or cold storage did not respond.
         """
-        return run_read_only(self._inner.span(), limits.COLD_FLUSH_SECONDS + limits.START_SECONDS)
+        return run_read_only_coroutine(
+            self._inner.span(), limits.COLD_FLUSH_TIMEOUT_SECONDS + limits.ACTOR_START_TIMEOUT_SECONDS
+        )
 
     def export(
         self,
@@ -386,12 +392,12 @@ class Database(DatabaseOrSession):
             db.export("orders.csv", table="orders")
             ```
         """
-        seconds = timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        seconds = resolve_timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.export(
             path, kind=kind, tables=tables, schema=schema, data=data, table=table, escape_formulas=escape_formulas,
             progress=progress, timeout=seconds,
         )  # fmt: skip
-        return run_read_only(work, seconds + limits.THREAD_GRACE_SECONDS)
+        return run_read_only_coroutine(work, seconds + limits.BLOCKING_CALL_GRACE_SECONDS)
 
     def import_file(
         self,
@@ -431,9 +437,9 @@ class Database(DatabaseOrSession):
             copy.import_file("shop.sql")
             ```
         """
-        seconds = timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        seconds = resolve_timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.import_file(path, name=name, progress=progress, timeout=seconds)
-        return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
+        return background.run(work, seconds + limits.BLOCKING_CALL_GRACE_SECONDS)
 
     def close(self) -> None:
         """Do nothing. All handles share the process's connections, which `raylite.shutdown` closes.
@@ -455,7 +461,7 @@ class Database(DatabaseOrSession):
             StatementError: A table does not exist.
             NotAllowed: A name belongs to a view, a virtual table or a table with a VIRTUAL generated column.
         """
-        self._alter_feed(Alteration(enable=validate_table_names((table, *tables))), timeout)
+        self._alter_feed(FeedSettingsChange(enable=validate_table_names((table, *tables))), timeout)
 
     def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Stop recording the changes of some tables. The changes that were recorded stay readable.
@@ -468,7 +474,7 @@ class Database(DatabaseOrSession):
         Raises:
             StatementError: A table does not exist, and was never in the feed.
         """
-        self._alter_feed(Alteration(disable=validate_table_names((table, *tables))), timeout)
+        self._alter_feed(FeedSettingsChange(disable=validate_table_names((table, *tables))), timeout)
 
     def set_change_retention(
         self,
@@ -487,9 +493,9 @@ class Database(DatabaseOrSession):
         Raises:
             ParameterError: A limit is negative or not a finite number.
         """
-        self._alter_feed(retention_alteration(keep_seconds, keep_bytes), timeout)
+        self._alter_feed(build_retention_alteration(keep_seconds, keep_bytes), timeout)
 
-    def _alter_feed(self, alteration: Alteration, timeout: float | None) -> None:
+    def _alter_feed(self, alteration: FeedSettingsChange, timeout: float | None) -> None:
         self._wait(partial(alter_feed, self._asker, alteration), timeout)
 
     def create_vector_index(
@@ -551,7 +557,9 @@ class Database(DatabaseOrSession):
         Args:
             timeout: The time limit for the call, in seconds.
         """
-        return run_read_only(self._inner.vector_indexes(timeout=timeout), self._maintenance_timeout_seconds)
+        return run_read_only_coroutine(
+            self._inner.vector_indexes(timeout=timeout), self._maintenance_timeout_seconds
+        )
 
     def load(
         self,
@@ -613,13 +621,13 @@ class Database(DatabaseOrSession):
             assert db.load("old_orders", "orders.csv").rows == 2
             ```
         """
-        seconds = timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        seconds = resolve_timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.load(
             table, source, kind=kind, types=types, encoding=encoding, delimiter=delimiter, decimal=decimal,
             header=header, skip_lines=skip_lines, quotes=quotes, key=key, sheet=sheet, progress=progress,
             timeout=seconds,
         )  # fmt: skip
-        return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
+        return background.run(work, seconds + limits.BLOCKING_CALL_GRACE_SECONDS)
 
     def info(self) -> DatabaseInfo:
         """Return the database's id, its regions and the status of its actors, without waking a hibernating database.
@@ -628,7 +636,7 @@ class Database(DatabaseOrSession):
             DatabaseNotFound: The database was deleted.
             Unreachable: raylite's registry of databases did not respond.
         """
-        return run_read_only(self._inner.info(), limits.START_SECONDS)
+        return run_read_only_coroutine(self._inner.info(), limits.ACTOR_START_TIMEOUT_SECONDS)
 
     def set_placement(self, placement: str) -> None:
         """Choose where the database runs. An awake database moves in the background.
@@ -643,4 +651,4 @@ class Database(DatabaseOrSession):
             Unreachable: raylite's registry of databases did not respond.
             OutcomeUnknown: The registry did not confirm the change. It is safe to repeat the call.
         """
-        background.run(self._inner.set_placement(placement), 2 * limits.START_SECONDS)
+        background.run(self._inner.set_placement(placement), 2 * limits.ACTOR_START_TIMEOUT_SECONDS)

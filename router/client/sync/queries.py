@@ -11,12 +11,12 @@ from raylite.router.client.sync.base import BlockingHandle
 from raylite.router.client.sync.statement import Statement
 from raylite.router.execution.parameters import (
     Parameters,
-    bound_statement,
-    checked_statement,
-    checked_statement_iterable,
+    bind_statement,
+    build_validated_statement,
+    validate_statement_iterable,
 )
 from raylite.router.execution.results import Result
-from raylite.router.features.vectors.search import search_statement, translating_search_errors
+from raylite.router.features.vectors.search import build_search_statement, translating_search_errors
 
 
 class Queries(BlockingHandle):
@@ -47,7 +47,7 @@ class Queries(BlockingHandle):
                 print(customer, qty)
             ```
         """
-        return Statement(AsyncStatement(self._asker, bound_statement(sql, params)), self._seconds).all(
+        return Statement(AsyncStatement(self._asker, bind_statement(sql, params)), self._seconds).all(
             timeout=timeout
         )
 
@@ -62,7 +62,9 @@ class Queries(BlockingHandle):
             db.executemany("INSERT INTO orders (customer, qty) VALUES (:customer, :qty)", rows)
             ```
         """
-        statement = Statement(AsyncStatement(self._asker, checked_statement(Mode.RUN, sql)), self._seconds)
+        statement = Statement(
+            AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql)), self._seconds
+        )
         return statement.run_many(rows, timeout=timeout)
 
     def vector_search(
@@ -116,12 +118,13 @@ class Queries(BlockingHandle):
             assert db.vector_search("notes", "embedding", [0.1, 0.9], k=1)[0]["topic"] == "north"
             ```
         """
-        text = search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
+        text = build_search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
         with translating_search_errors(table, column, vector):
             return Statement(AsyncStatement(self._asker, text), self._seconds).all(timeout=timeout)
 
     def _batch(self, statements: Iterable[Statement | str], timeout: float | None) -> list[Result]:
         inner = [
-            one.inner if isinstance(one, Statement) else one for one in checked_statement_iterable(statements)
+            one.inner if isinstance(one, Statement) else one
+            for one in validate_statement_iterable(statements)
         ]
         return self._wait(partial(run_batch, self._asker, inner), timeout)

@@ -16,10 +16,10 @@ from raylite.router.client.sync.base import MIN_TIMEOUT_SECONDS
 from raylite.router.client.sync.queries import Queries
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
-from raylite.router.execution.background import run_read_only
+from raylite.router.execution.background import run_read_only_coroutine
 from raylite.router.execution.results import Result
 from raylite.router.features.calls.request import FunctionCall
-from raylite.router.features.feed.settings import FeedInfo, feed_info, validate_table_names
+from raylite.router.features.feed.settings import FeedInfo, read_feed_info, validate_table_names
 from raylite.router.features.feed.snapshot import Snapshot, take_snapshot
 from raylite.router.features.feed.streams import Changes
 
@@ -92,7 +92,9 @@ class DatabaseOrSession(Queries):
         """
         seconds = self._resolve_timeout(timeout)
         work = take_snapshot(self._asker, validate_table_names(tables), seconds)
-        return Snapshot(run_read_only(work, 2 * seconds + limits.THREAD_GRACE_SECONDS), seconds)
+        return Snapshot(
+            run_read_only_coroutine(work, 2 * seconds + limits.BLOCKING_CALL_GRACE_SECONDS), seconds
+        )
 
     def change_feed(self, *, timeout: float | None = None) -> FeedInfo:
         """Return the change feed's tables, limits, size and current end.
@@ -104,7 +106,9 @@ class DatabaseOrSession(Queries):
             The settings and state. Pass its `cursor` to `changes` to get only the changes from now on.
         """
         seconds = self._resolve_timeout(timeout)
-        return run_read_only(feed_info(self._asker, seconds), seconds + limits.THREAD_GRACE_SECONDS)
+        return run_read_only_coroutine(
+            read_feed_info(self._asker, seconds), seconds + limits.BLOCKING_CALL_GRACE_SECONDS
+        )
 
     @overload
     def call(
@@ -157,7 +161,7 @@ class DatabaseOrSession(Queries):
             ```
         """
         call = FunctionCall(function, args)
-        return call.result(self._wait(partial(call.send, self._asker), timeout))
+        return call.unpack_result(self._wait(partial(call.send, self._asker), timeout))
 
 
 class Session(DatabaseOrSession):

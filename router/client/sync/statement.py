@@ -13,7 +13,7 @@ from raylite.router.client.sync.base import MIN_TIMEOUT_SECONDS, BlockingHandle
 from raylite.router.execution.background import background
 from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.cursors import RowStream
-from raylite.router.execution.parameters import Parameters, statement_with_rows
+from raylite.router.execution.parameters import Parameters, build_executemany_statement
 from raylite.router.execution.results import (
     Result,
     Row,
@@ -148,7 +148,7 @@ class Statement(BlockingHandle):
             assert result.meta.changes == 2
             ```
         """
-        text = statement_with_rows(
+        text = build_executemany_statement(
             self.sql, rows
         )  # on this thread, because a generator may itself run queries
         if not text.rows:

@@ -54,7 +54,7 @@ class Transaction(Queries):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._inner.is_over:
-            self._inner.asker.check_outcome(error)
+            self._inner.asker.raise_if_error_hides_commit(error)
         elif kind is None:
             self.commit()
         else:
@@ -92,7 +92,7 @@ class Transaction(Queries):
             ParameterError: `commit` or `rollback` was already called.
         """
         seconds = self._resolve_timeout(timeout)
-        background.run(self._inner.commit(timeout=seconds), seconds + limits.THREAD_GRACE_SECONDS)
+        background.run(self._inner.commit(timeout=seconds), seconds + limits.BLOCKING_CALL_GRACE_SECONDS)
 
     def rollback(self) -> None:
         """Roll back the transaction. Do nothing if `commit` or `rollback` was already called."""
@@ -100,6 +100,6 @@ class Transaction(Queries):
             background.loop.call_soon(self._inner.leave)
             return
         try:
-            background.run(self._inner.rollback(), limits.THREAD_GRACE_SECONDS)
+            background.run(self._inner.rollback(), limits.BLOCKING_CALL_GRACE_SECONDS)
         except OutcomeUnknown:  # the loop is blocked or has ended; without COMMIT, nothing is applied
             call_soon_in_background(self._inner.leave)

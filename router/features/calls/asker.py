@@ -7,8 +7,8 @@ from typing import TypeVar, cast
 
 from raylite.policies.config import Config
 from raylite.policies.errors import ParameterError
-from raylite.policies.query import Answer, Failure, Mode, Query, Statement, from_failure
-from raylite.router.execution.parameters import timeout_seconds
+from raylite.policies.query import Answer, Failure, Mode, Query, Statement, error_from_failure
+from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import TimedAnswer
 from raylite.router.execution.session_order import counters_after
 from raylite.router.execution.transactions import TransactionExecutor
@@ -16,19 +16,21 @@ from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")
-QueryExchange = Callable[["FunctionAsker", Mode, tuple[Statement, ...], float], Answer | Failure]
+BlockingQuerySender = Callable[
+    ["FunctionQueryExecutor", Mode, tuple[Statement, ...], float], Answer | Failure
+]
 """A function that sends a query with its timeout to the primary, and blocks until the response arrives."""
 
 
-class FunctionAsker(TransactionExecutor):
+class FunctionQueryExecutor(TransactionExecutor):
     """Runs the queries of a function that was passed to `Database.call`, inside that call's transaction.
 
     Queries block, so no coroutine here suspends.
 
     Attributes:
-        requested_end_mode: `Mode.COMMIT` or `Mode.ROLLBACK` if the function has asked for one. It takes effect after
-            the function.
-        recalls: The session's values of `last_insert_rowid()` and `changes()`.
+        requested_commit_or_rollback: `Mode.COMMIT` or `Mode.ROLLBACK` if the function has asked for one. It takes
+            effect after the function.
+        last_rowid_and_changes: The session's values of `last_insert_rowid()` and `changes()`.
     """
 
     def __init__(
@@ -37,38 +39,42 @@ class FunctionAsker(TransactionExecutor):
         database_id: str,
         recalls: tuple[int, int],
         config: Config,
-        exchange: QueryExchange,
+        exchange: BlockingQuerySender,
     ) -> None:
         self.database_name, self.database_id, self.config = database_name, database_id, config
         self.router = cast("Router", None)  # only cursors need one, and a function gets all rows at once
-        self.recalls, self._exchange = recalls, exchange
-        self.requested_end_mode: Mode | None = None
-        self.is_over = False
+        self.last_rowid_and_changes, self._send_to_primary = recalls, exchange
+        self.requested_commit_or_rollback: Mode | None = None
+        self.has_ended = False
 
-    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer:
+    def try_read_on_calling_thread(
+        self, mode: Mode, statements: tuple[Statement, ...], seconds: float
+    ) -> TimedAnswer:
         """Run a query synchronously on the calling thread. Unlike in other `Asker` classes, it may be a write."""
-        answer = self._exchange(self, mode, statements, seconds)
+        answer = self._send_to_primary(self, mode, statements, seconds)
         if isinstance(answer, Failure):
-            raise from_failure(answer)
+            raise error_from_failure(answer)
         if answer.wrote:
-            self.recalls = counters_after(Query("", mode, statements, "", 0.0), answer, self.recalls)
+            self.last_rowid_and_changes = counters_after(
+                Query("", mode, statements, "", 0.0), answer, self.last_rowid_and_changes
+            )
         return TimedAnswer(answer, 1, 0.0)
 
-    async def ask(
+    async def run_query(
         self,
         mode: Mode,
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
     ) -> TimedAnswer:
-        """Run a query without suspending the coroutine. See `Asker.ask`."""
-        return self.read(
-            mode, statements, timeout_seconds(seconds, self.config.max_query_seconds, self.config)
+        """Run a query without suspending the coroutine. See `Asker.run_query`."""
+        return self.try_read_on_calling_thread(
+            mode, statements, resolve_timeout_seconds(seconds, self.config.max_query_seconds, self.config)
         )
 
     def check_open(self) -> None:
         """Raise `ParameterError` if the transaction has already ended."""
-        if self.is_over:
+        if self.has_ended:
             raise ParameterError(
                 "a transaction cannot be used after its commit or rollback, or after its function has returned"
             )
@@ -76,18 +82,18 @@ class FunctionAsker(TransactionExecutor):
     async def commit(self, seconds: float | None) -> None:
         """End the transaction, and have the primary commit it when the function ends."""
         self.check_open()
-        self.requested_end_mode, self.is_over = Mode.COMMIT, True
+        self.requested_commit_or_rollback, self.has_ended = Mode.COMMIT, True
 
     def roll_back(self) -> None:
         """End the transaction, and have the primary roll it back when the function ends."""
-        if not self.is_over:
-            self.requested_end_mode, self.is_over = Mode.ROLLBACK, True
+        if not self.has_ended:
+            self.requested_commit_or_rollback, self.has_ended = Mode.ROLLBACK, True
 
 
-def run_unsuspended(work: Coroutine[object, object, T]) -> T:
+def run_without_event_loop(work: Coroutine[object, object, T]) -> T:
     """Run a coroutine to completion without an event loop, and return its result.
 
-    The coroutine may await only the methods of `FunctionAsker`, which never suspend.
+    The coroutine may await only the methods of `FunctionQueryExecutor`, which never suspend.
     """
     try:
         work.send(None)

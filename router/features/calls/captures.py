@@ -16,9 +16,9 @@ from typing import Any, Final
 
 import cloudpickle
 
-from raylite.router.features.calls.ownership import is_user_module, module_of
+from raylite.router.features.calls.ownership import defining_module, is_user_module
 
-Captures = list[object]
+CapturedObjects = list[object]
 """A list of every object that a function's pickle contains, such as its closure values and globals.
 
 The list keeps them alive, so that they can be compared by identity.
@@ -39,11 +39,11 @@ _GLOBAL_NAME_OPCODES: Final = frozenset(("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_
 _UNBOUND_MARKER: Final = object()
 
 
-def captures_of(function: object) -> Captures | None:
+def collect_captured_objects(function: object) -> CapturedObjects | None:
     """Return the objects that a function's pickle would contain, or None if changes to them cannot be detected."""
     if cloudpickle.list_registry_pickle_by_value():  # even installed modules may then be part of the pickle
         return None
-    found: Captures = []
+    found: CapturedObjects = []
     pending: list[Any] = [function]
     positions: dict[int, int] = {}
     while pending:
@@ -64,8 +64,10 @@ def captures_of(function: object) -> Captures | None:
     return found
 
 
-def are_same_captures(one: Captures | None, other: Captures | None) -> bool:
-    """Return whether two results of `captures_of` hold identical objects, so that a cached pickle is still valid."""
+def are_same_captured_objects(one: CapturedObjects | None, other: CapturedObjects | None) -> bool:
+    """Return whether two results of `collect_captured_objects` hold identical objects, so that a cached pickle is still
+    valid.
+    """
     return one is not None and other is not None and len(one) == len(other) and all(map(is_, one, other))
 
 
@@ -75,7 +77,7 @@ def _is_from_installed_module(value: Any) -> bool:
         return not is_user_module(value) and value.__spec__ is not None
     if not isinstance(value, FunctionType | BuiltinFunctionType | type):
         return False
-    module = module_of(value)
+    module = defining_module(value)
     return module is not None and vars(module).get(value.__qualname__) is value and not is_user_module(module)
 
 

@@ -13,7 +13,7 @@ from types import ModuleType
 from typing import Final
 
 _PACKAGE_FOLDERS: Final = frozenset(("site-packages", "dist-packages"))
-_MAX_CACHED_FILES: Final = 4096
+_SOURCE_FILE_CACHE_SIZE: Final = 4096
 
 
 def is_user_module(module: ModuleType) -> bool:
@@ -24,13 +24,13 @@ def is_user_module(module: ModuleType) -> bool:
     return isinstance(file, str) and name.partition(".")[0] != "raylite" and _is_user_source_file(file)
 
 
-def module_of(defined: object) -> ModuleType | None:
+def defining_module(defined: object) -> ModuleType | None:
     """Return the imported module that defines a function or class."""
     module = sys.modules.get(getattr(defined, "__module__", None) or "")
     return module if isinstance(module, ModuleType) else None
 
 
-@lru_cache(_MAX_CACHED_FILES)
+@lru_cache(_SOURCE_FILE_CACHE_SIZE)
 def _is_user_source_file(file: str) -> bool:
     path = Path(file)
     if path.suffix != ".py" or _PACKAGE_FOLDERS.intersection(path.parts):

@@ -16,13 +16,13 @@ import cloudpickle
 
 from raylite.policies.errors import NotAllowed
 from raylite.policies.features.calls import CONNECT_IN_FUNCTION_ERROR_ARGS
-from raylite.router.features.calls.ownership import is_user_module, module_of
+from raylite.router.features.calls.ownership import defining_module, is_user_module
 from raylite.router.query.router import Router
 
-PLAIN_TYPES: Final = frozenset((type(None), bool, int, float, str, bytes))
+STANDARD_PICKLE_TYPES: Final = frozenset((type(None), bool, int, float, str, bytes))
 """The types of the values that the standard `pickle` module handles, without cloudpickle."""
 _LRU_CACHE_WRAPPER_TYPE: Final = type(lru_cache(len))
-_registry_lock: Final = threading.Lock()
+_cloudpickle_registry_lock: Final = threading.Lock()
 _token_by_sent_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
 _sent_class_by_token: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
 _token_by_received_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
@@ -30,7 +30,7 @@ _initial_class_attributes: Final[WeakKeyDictionary[type, frozenset[str]]] = Weak
 """The names of the attributes that each unpickled class had before its pickled attributes were set."""
 
 
-def dump_request(value: object, *, with_own_code: bool) -> bytes:
+def pickle_request(value: object, *, with_own_code: bool) -> bytes:
     """Pickle a function or its arguments. Raise `NotAllowed` if they include a database handle.
 
     With `with_own_code`, the pickle contains what it uses of the program's own modules, instead of naming them.
@@ -40,9 +40,9 @@ def dump_request(value: object, *, with_own_code: bool) -> bytes:
     return file.getvalue()
 
 
-def dump_response(value: object) -> bytes:
+def pickle_response(value: object) -> bytes:
     """Pickle a function's result or exception."""
-    if type(value) in PLAIN_TYPES:
+    if type(value) in STANDARD_PICKLE_TYPES:
         return pickle.dumps(value)
     file = io.BytesIO()
     _ResponsePickler(file).dump(value)
@@ -63,7 +63,7 @@ class _RequestPickler(cloudpickle.Pickler):
             return _rebuild_code, (value.co_filename, *self.dispatch_table[CodeType](value))
         if not isinstance(value, FunctionType | type | ModuleType | TypeVar | _LRU_CACHE_WRAPPER_TYPE):
             return NotImplemented
-        module = value if isinstance(value, ModuleType) else module_of(value)
+        module = value if isinstance(value, ModuleType) else defining_module(value)
         if module is None or not (self._includes_user_code and is_user_module(module)):
             reduced = super().reducer_override(value)
         elif isinstance(value, _LRU_CACHE_WRAPPER_TYPE):
@@ -81,7 +81,7 @@ class _RequestPickler(cloudpickle.Pickler):
 
     def _reduce_by_value(self, value: Any, module: ModuleType) -> Any:
         # cloudpickle's registry applies to the whole process, so the module is in it only for this one decision.
-        with _registry_lock:
+        with _cloudpickle_registry_lock:
             is_registered = module.__name__ in cloudpickle.list_registry_pickle_by_value()
             if not is_registered:
                 cloudpickle.register_pickle_by_value(module)
@@ -112,7 +112,7 @@ def _reduce_method(method: Any) -> Any:
     Pickling by value would copy the caller's random generator, and so give the same numbers in every call.
     """
     owner, name = method.__self__, getattr(method, "__name__", "")
-    module = None if isinstance(owner, ModuleType) else module_of(type(owner))
+    module = None if isinstance(owner, ModuleType) else defining_module(type(owner))
     if module is not None and vars(module).get(name) is method and not is_user_module(module):
         return getattr, (module, name)
     return NotImplemented

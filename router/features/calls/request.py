@@ -13,32 +13,32 @@ from typing import Any, Final, NamedTuple
 
 from raylite.policies import limits
 from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, ParameterError, PartlyApplied
-from raylite.policies.features.calls import PYTHON_VERSION, Call, CallFailure, CallOutput, call_label
-from raylite.policies.query import Answer, Mode, Statement, from_failure
+from raylite.policies.features.calls import PYTHON_VERSION, Call, CallFailure, CallOutput, call_label_sql
+from raylite.policies.query import Answer, Mode, Statement, error_from_failure
 from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.conversion import type_name
-from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.execution.transactions import not_applied_error_in
+from raylite.router.execution.transactions import find_not_applied_error
 from raylite.router.features.calls.captures import (
     MAX_CACHED_FUNCTIONS,
-    Captures,
-    are_same_captures,
-    captures_of,
+    CapturedObjects,
+    are_same_captured_objects,
+    collect_captured_objects,
 )
-from raylite.router.features.calls.pickling import PLAIN_TYPES, dump_request
+from raylite.router.features.calls.pickling import STANDARD_PICKLE_TYPES, pickle_request
 from raylite.router.query.ports import Reply
 from raylite.router.query.write import WritePermit
 
 _MAX_CACHED_PICKLE_BYTES: Final = 256 << 10
-_MAX_NAME_CHARACTERS: Final = 200
+_MAX_FUNCTION_NAME_CHARACTERS: Final = 200
 _DIGEST_BYTES: Final = 16
 
 
 class _PickledFunction(NamedTuple):
-    pickled: bytes
+    pickle_bytes: bytes
     digest: bytes
-    captures: Captures | None = None
+    captured_objects: CapturedObjects | None = None
 
 
 _pickle_cache: Final[dict[int, _PickledFunction]] = {}
@@ -60,95 +60,102 @@ class FunctionCall:
                 f"`call` needs a function, not {type_name(function)}", "To run SQL, use `execute` or `batch`."
             )
         inner = function.func if isinstance(function, partial) else function
-        self._name = str(getattr(inner, "__qualname__", type(inner).__qualname__))[:_MAX_NAME_CHARACTERS]
+        self._function_name = str(getattr(inner, "__qualname__", type(inner).__qualname__))[
+            :_MAX_FUNCTION_NAME_CHARACTERS
+        ]
         try:
-            self._pickled_function = self._dump_function_cached(
+            self._pickled_function = self._pickle_function_cached(
                 function, id(getattr(inner, "__code__", None))
             )
-            self._pickled_arguments = self._dump_arguments(arguments, with_own_code=True)
+            self._pickled_arguments = self._pickle_arguments(arguments, with_own_code=True)
         except (
             _UnpicklableError
         ):  # such as a global lock, which is no obstacle if the node can import the module
             try:
-                self._pickled_function = self._dump_function(function, with_own_code=False)
-                self._pickled_arguments = self._dump_arguments(arguments, with_own_code=False)
+                self._pickled_function = self._pickle_function(function, with_own_code=False)
+                self._pickled_arguments = self._pickle_arguments(arguments, with_own_code=False)
             except _UnpicklableError as error:
                 advice = "Pass plain data, and create objects such as files, locks and clients inside the function."
                 raise ParameterError(str(error), advice) from error.__cause__
-        size = len(self._pickled_function.pickled) + len(self._pickled_arguments)
+        size = len(self._pickled_function.pickle_bytes) + len(self._pickled_arguments)
         if size > limits.CALL_BYTES:
-            what = f"the pickled size of the function {self._name} with its arguments"
+            what = f"the pickled size of the function {self._function_name} with its arguments"
             raise LimitExceeded(what, size, limits.CALL_BYTES, "bytes", "Pass less data, or `load` it first.")
 
     async def send(self, asker: Asker, seconds: float | None, permit: WritePermit | None = None) -> Reply:
-        """Run the call on the primary. See `Asker.ask`."""
+        """Run the call on the primary. See `Asker.run_query`."""
         assert isinstance(asker, PrimaryAsker | SessionAsker), "only databases and sessions have `call`"
         left, statements = (
-            timeout_seconds(seconds, asker.seconds, asker.config),
-            (Statement(call_label(self._name)),),
+            resolve_timeout_seconds(seconds, asker.seconds, asker.config),
+            (Statement(call_label_sql(self._function_name)),),
         )
         code = self._pickled_function
         build = partial(
             Call,
-            code=code.pickled,
-            digest=code.digest,
-            arguments=self._pickled_arguments,
-            python=PYTHON_VERSION,
+            pickled_function=code.pickle_bytes,
+            function_digest=code.digest,
+            pickled_arguments=self._pickled_arguments,
+            python_version=PYTHON_VERSION,
         )
         if isinstance(asker, SessionAsker):
-            return await asker.submit(build, Mode.RUN, statements, left, permit)
-        return await asker.router.ask(build(asker.database_id, Mode.RUN, statements, "", left, True), permit)
+            return await asker.run_in_session_order(build, Mode.RUN, statements, left, permit)
+        return await asker.router.run_query(
+            build(asker.database_id, Mode.RUN, statements, "", left, True), permit
+        )
 
-    def result(self, reply: Reply) -> Any:
+    def unpack_result(self, reply: Reply) -> Any:
         """Print the function's output, and return its result or raise its exception."""
         answer = reply.answer
         if not isinstance(answer, Answer):
-            error = from_failure(answer)
+            error = error_from_failure(answer)
             if isinstance(answer, CallFailure):
-                _print_output(answer.returned)
-                if (raised := _load_exception(answer.returned.pickled)) is not None:
-                    if error.may_have_applied and not_applied_error_in(raised) is not None:
+                _print_function_output(answer.output)
+                if (raised := _load_exception(answer.output.pickled)) is not None:
+                    if error.may_have_applied and find_not_applied_error(raised) is not None:
                         raise error from raised
                     raise raised from error
             raise error
         returned = CallOutput.from_rows(answer.results[0])
-        _print_output(returned)
+        _print_function_output(returned)
         try:
             return pickle.loads(returned.pickled)
         except Exception as error:
             reason = f"returned a result that this process cannot unpickle: {type(error).__name__}: {error}"
             if answer.wrote:
-                cause = f"the function {self._name} {reason}"
+                cause = f"the function {self._function_name} {reason}"
                 raise PartlyApplied(type(error).__name__, cause, "Its writes were committed.") from error
-            raise FunctionError(self._name, reason) from error
+            raise FunctionError(self._function_name, reason) from error
 
-    def _dump_function_cached(self, function: Callable[..., object], key: int) -> _PickledFunction:
-        captures, known = captures_of(function), _pickle_cache.get(key)
-        if known is not None and are_same_captures(known.captures, captures):
+    def _pickle_function_cached(self, function: Callable[..., object], key: int) -> _PickledFunction:
+        captures, known = collect_captured_objects(function), _pickle_cache.get(key)
+        if known is not None and are_same_captured_objects(known.captured_objects, captures):
             return known
-        code = self._dump_function(function, with_own_code=True)._replace(captures=captures)
+        code = self._pickle_function(function, with_own_code=True)._replace(captured_objects=captures)
         # Another thread may have changed a captured value in the meantime.
-        if len(code.pickled) <= _MAX_CACHED_PICKLE_BYTES and are_same_captures(
-            captures, captures_of(function)
+        if len(code.pickle_bytes) <= _MAX_CACHED_PICKLE_BYTES and are_same_captured_objects(
+            captures, collect_captured_objects(function)
         ):
             if len(_pickle_cache) >= MAX_CACHED_FUNCTIONS:
                 _pickle_cache.clear()
             _pickle_cache[key] = code
         return code
 
-    def _dump_function(self, function: Callable[..., object], *, with_own_code: bool) -> _PickledFunction:
+    def _pickle_function(self, function: Callable[..., object], *, with_own_code: bool) -> _PickledFunction:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ParameterError(
-                f"the function {self._name} is a generator, which would run only after its transaction has ended",
+                f"the function {self._function_name} is a generator, which would "
+                "run only after its transaction has ended",
                 "Return a list instead.",
             )
-        pickled = _pickle_or_raise(f"the function {self._name}", function, with_own_code)
+        pickled = _pickle_or_raise(f"the function {self._function_name}", function, with_own_code)
         return _PickledFunction(pickled, hashlib.blake2b(pickled, digest_size=_DIGEST_BYTES).digest())
 
-    def _dump_arguments(self, arguments: tuple[object, ...], *, with_own_code: bool) -> bytes:
-        if PLAIN_TYPES.issuperset(map(type, arguments)):
+    def _pickle_arguments(self, arguments: tuple[object, ...], *, with_own_code: bool) -> bytes:
+        if STANDARD_PICKLE_TYPES.issuperset(map(type, arguments)):
             return pickle.dumps(arguments)
-        return _pickle_or_raise(f"the arguments of the function {self._name}", arguments, with_own_code)
+        return _pickle_or_raise(
+            f"the arguments of the function {self._function_name}", arguments, with_own_code
+        )
 
 
 class _UnpicklableError(Exception):
@@ -157,7 +164,7 @@ class _UnpicklableError(Exception):
 
 def _pickle_or_raise(what: str, value: object, with_own_code: bool) -> bytes:
     try:
-        return dump_request(value, with_own_code=with_own_code)
+        return pickle_request(value, with_own_code=with_own_code)
     except NotAllowed:
         raise
     except Exception as error:  # a class can raise anything while it is pickled
@@ -172,7 +179,7 @@ def _load_exception(pickled: bytes) -> Exception | None:
     return None
 
 
-def _print_output(returned: CallOutput) -> None:
+def _print_function_output(returned: CallOutput) -> None:
     for data, stream in ((returned.stdout, sys.stdout), (returned.stderr, sys.stderr)):
         if data and stream is not None:
             with contextlib.suppress(OSError, ValueError):  # a closed stream must not hide a commit

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raylite.policies.features.feed import fold_table_name
+from raylite.policies.features.feed import casefold_table_name
 from raylite.router.features.feed.reader import Change
 
 NOW_CURSOR: Final = "now"
@@ -25,8 +25,8 @@ class TableFilter:
     """
 
     def __init__(self, tables: Iterable[str]) -> None:
-        self._tables = {fold_table_name(name) for name in tables}
-        self._pending: Change | None = None
+        self._tables = {casefold_table_name(name) for name in tables}
+        self._held_back_change: Change | None = None
         self.cursor = ""
 
     def apply(self, changes: Iterable[Change]) -> list[Change]:
@@ -37,21 +37,21 @@ class TableFilter:
         passed: list[Change] = []
         for change in changes:
             if self._is_selected(change):
-                if self._pending is not None:
-                    passed.append(self._pending)
-                    self.cursor = self._pending.cursor
-                self._pending = change
-            if change.ends_transaction and self._pending is not None:
-                passed.append(replace(self._pending, ends_transaction=True))
-                self._pending = None
-            if self._pending is None:
+                if self._held_back_change is not None:
+                    passed.append(self._held_back_change)
+                    self.cursor = self._held_back_change.cursor
+                self._held_back_change = change
+            if change.ends_transaction and self._held_back_change is not None:
+                passed.append(replace(self._held_back_change, ends_transaction=True))
+                self._held_back_change = None
+            if self._held_back_change is None:
                 self.cursor = change.cursor
         return passed
 
     def _is_selected(self, change: Change) -> bool:
-        if not self._tables or fold_table_name(change.table) in self._tables:
+        if not self._tables or casefold_table_name(change.table) in self._tables:
             return True
         former = (
             change.old["name"] if change.op == "schema" and change.old else None
         )  # it differs in a rename
-        return isinstance(former, str) and fold_table_name(former) in self._tables
+        return isinstance(former, str) and casefold_table_name(former) in self._tables

@@ -10,29 +10,29 @@ import msgspec
 
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import ChangeCursorError, Corrupt, ParameterError, StatementError
 from raylite.policies.features.feed import (
     CHANGES_TABLE,
+    END_OF_RECORD_COUNT,
     FEED_TABLE_PREFIX,
-    WHOLE_RECORD_COUNT,
-    ColumnsEntry,
     FeedCursor,
     FeedEntry,
     FeedTable,
-    GapEntry,
-    RowEntry,
-    SchemaEntry,
+    RecordingGapEntry,
+    RowChangeEntry,
+    SchemaChangeEntry,
+    TableHeaderEntry,
 )
 from raylite.policies.query import Answer, Mode, Statement, Value
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.router.execution.askers import Asker
-from raylite.router.execution.json_encoding import encodes_as_object
+from raylite.router.execution.json_encoding import make_json_encodable
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.query.watch import wait_for_commit
 
-Fields = dict[str, Value | list[str]]
-Operation = Literal["insert", "update", "delete", "schema", "gap"]
+ValuesByName = dict[str, Value | list[str]]
+ChangeOperation = Literal["insert", "update", "delete", "schema", "gap"]
 
 _POSITION_RANGE_QUERY: Final = Statement(
     f"SELECT (SELECT min(position) FROM {CHANGES_TABLE}), (SELECT max(position) FROM {CHANGES_TABLE})",
@@ -65,7 +65,7 @@ _NOT_IN_HISTORY_REASON: Final = (
 )
 
 
-@encodes_as_object
+@make_json_encodable
 class Change(msgspec.Struct, frozen=True):
     """One change of a table, from `Database.changes`.
 
@@ -84,9 +84,9 @@ class Change(msgspec.Struct, frozen=True):
     """
 
     table: str
-    op: Operation
-    old: Fields | None
-    new: Fields | None
+    op: ChangeOperation
+    old: ValuesByName | None
+    new: ValuesByName | None
     cursor: str
     ends_transaction: bool = False
     time_us: int = 0
@@ -95,9 +95,9 @@ class Change(msgspec.Struct, frozen=True):
 
 class _FeedRow(NamedTuple):
     position: int
-    transaction: bytes
+    transaction_id: bytes
     time_us: int
-    continues: int
+    continues_in_next_row: int
     body: bytes | None
     ends_transaction: int
 
@@ -116,20 +116,22 @@ class FeedReader:
     """
 
     def __init__(self, asker: Asker, after: str | None, *, follow: bool, seconds: float | None) -> None:
-        self._asker, self._is_following, self._seconds = asker, follow, seconds
-        self._history_id = origin(asker.database_id).history
+        self._query_executor, self._waits_for_new_changes, self._timeout_seconds = asker, follow, seconds
+        self._history_id = initial_bookmark(asker.database_id).history
         self._cursor = None if after is None else FeedCursor.parse(after)
-        if self._cursor is not None and self._cursor.history != self._history_id:
+        if self._cursor is not None and self._cursor.history_id != self._history_id:
             raise ChangeCursorError(str(after), f"belongs to another database than {asker.router.name!r}")
         self._partial_record: list[bytes] = []
-        self._end = math.inf
+        self._end_position = math.inf
         self._is_at_end = False
         self._bookmark = self.served_by = ""
 
     async def read(self, wait_seconds: float) -> list[Change]:
         """Return the next changes. The list is empty at the end, or if none was committed within `wait_seconds`."""
         until = boottime() + wait_seconds
-        while not self._is_at_end or (self._is_following and await self._wait(until)):
+        while not self._is_at_end or (
+            self._waits_for_new_changes and await self._wait_for_next_commit(until)
+        ):
             if changes := await self.read_page():
                 return changes
             if self._is_at_end and self._bookmark and boottime() >= until:
@@ -142,47 +144,52 @@ class FeedReader:
         The list can be empty even if more pages follow.
         """
         cursor = self._cursor
-        start = (cursor.position, cursor.count == WHOLE_RECORD_COUNT) if cursor else (None, True)
+        start = (cursor.position, cursor.changes_consumed == END_OF_RECORD_COUNT) if cursor else (None, True)
         page = Statement(_PAGE_SQL, start, is_own=True)
         while True:
-            answer = await self._ask(_POSITION_RANGE_QUERY, page)
+            answer = await self._query_feed_or_raise(_POSITION_RANGE_QUERY, page)
             oldest, newest = cast("tuple[int, int]", answer.results[0].rows[0])
             rows = [*map(_FeedRow._make, answer.results[1].rows)]
-            if cursor is None or not (reason := _cursor_problem(cursor, rows, oldest)):
+            if cursor is None or not (reason := _invalid_cursor_reason(cursor, rows, oldest)):
                 break
-            if answer.primary or not isinstance(self._asker, SessionAsker):
+            if answer.primary or not isinstance(self._query_executor, SessionAsker):
                 raise ChangeCursorError(str(cursor), reason)
-            self._asker.see(FIRST_PRIMARY)  # the replica may not have reached the cursor yet
-        if not self._is_following:
-            self._end = min(self._end, newest)
-        changes = self._decode_page([row for row in rows if row.position <= self._end])
-        self._is_at_end, self.served_by = rows[-1].position >= min(newest, self._end), answer.served_by
+            self._query_executor.require_bookmark(
+                FIRST_PRIMARY
+            )  # the replica may not have reached the cursor yet
+        if not self._waits_for_new_changes:
+            self._end_position = min(self._end_position, newest)
+        changes = self._decode_page([row for row in rows if row.position <= self._end_position])
+        self._is_at_end, self.served_by = (
+            rows[-1].position >= min(newest, self._end_position),
+            answer.served_by,
+        )
         return changes
 
-    async def _ask(self, *statements: Statement) -> Answer:
-        answer = await query_feed(self._asker, statements, self._seconds)
+    async def _query_feed_or_raise(self, *statements: Statement) -> Answer:
+        answer = await query_feed(self._query_executor, statements, self._timeout_seconds)
         if answer is not None:
             return answer
         if self._cursor is None:
-            raise no_feed_error(self._asker)
+            raise no_feed_error(self._query_executor)
         advice = "Enable the change feed again, take a new snapshot, and continue from its cursor."
         raise ChangeCursorError(str(self._cursor), _NOT_IN_HISTORY_REASON, advice)
 
-    async def _wait(self, until: float) -> bool:
+    async def _wait_for_next_commit(self, until: float) -> bool:
         """Wait for a commit that may be newer than the last page that was read.
 
         Return False if there is none in time.
         """
-        asker = self._asker
+        asker = self._query_executor
         session = asker if isinstance(asker, SessionAsker) else None
         bookmark = await wait_for_commit(
             asker.router, asker.database_id, self._bookmark, max(0.0, until - boottime()),
-            primary=session is None or session.state.always_primary, retry_seconds=self._seconds,
+            primary=session is None or session.snapshot_state.always_primary, retry_seconds=self._timeout_seconds,
         )  # fmt: skip
         if bookmark <= self._bookmark:
             return False
         if session is not None:
-            session.see(bookmark)
+            session.require_bookmark(bookmark)
         self._bookmark, self._is_at_end = bookmark, False
         return True
 
@@ -196,27 +203,27 @@ class FeedReader:
         for row in rows:
             if row.body:
                 parts.append(row.body)
-            if parts and not row.continues:
-                skipped = self._cursor.count if self._cursor and row is rows[0] else 0
+            if parts and not row.continues_in_next_row:
+                skipped = self._cursor.changes_consumed if self._cursor and row is rows[0] else 0
                 changes += self._decode_record(b"".join(parts), row)[skipped:]
                 parts = []
         self._cursor = FeedCursor(
-            self._history_id, rows[-1].position, WHOLE_RECORD_COUNT, rows[-1].transaction
+            self._history_id, rows[-1].position, END_OF_RECORD_COUNT, rows[-1].transaction_id
         )
         self._partial_record = parts
         return changes
 
     def _decode_record(self, record: bytes, row: _FeedRow) -> list[Change]:
         try:
-            found = [*_changes_in_entries(_ENTRIES_DECODER.decode(record))]
+            found = [*_iterate_entry_changes(_ENTRIES_DECODER.decode(record))]
         except ValueError as error:
-            where = f"position {row.position} of database {self._asker.router.name!r}"
+            where = f"position {row.position} of database {self._query_executor.router.name!r}"
             raise Corrupt("the change feed", where, str(error)) from error
         changes = []
         for count, (table, op, old, new, sql) in enumerate(found, 1):
             is_last = count == len(found)
             cursor = FeedCursor(
-                self._history_id, row.position, WHOLE_RECORD_COUNT if is_last else count, row.transaction
+                self._history_id, row.position, END_OF_RECORD_COUNT if is_last else count, row.transaction_id
             )
             ends = is_last and bool(row.ends_transaction)
             changes.append(Change(table, op, old, new, str(cursor), ends, row.time_us, sql))
@@ -226,7 +233,7 @@ class FeedReader:
 async def query_feed(asker: Asker, statements: Sequence[Statement], seconds: float | None) -> Answer | None:
     """Run queries on the change feed's tables in one snapshot. Return None if the database has no feed."""
     try:
-        return (await asker.ask(Mode.BATCH, tuple(statements), seconds)).answer
+        return (await asker.run_query(Mode.BATCH, tuple(statements), seconds)).answer
     except StatementError as error:
         if error.message.startswith(f"no such table: {FEED_TABLE_PREFIX}"):
             return None
@@ -240,41 +247,41 @@ def no_feed_error(asker: Asker) -> ParameterError:
     )
 
 
-def fields_of(table: FeedTable | None) -> Fields | None:
+def table_definition_as_dict(table: FeedTable | None) -> ValuesByName | None:
     """Return the definition of a change feed's table as a dict, or None for None."""
     return None if table is None else msgspec.structs.asdict(table)
 
 
-def _cursor_problem(cursor: FeedCursor, rows: Sequence[_FeedRow], oldest: int) -> str:
+def _invalid_cursor_reason(cursor: FeedCursor, rows: Sequence[_FeedRow], oldest: int) -> str:
     """Return the reason why a change feed cursor is no longer valid, judging by the page read at it, or ""."""
     if cursor.position < oldest:
         return _TRIMMED_REASON
-    if not rows or (rows[0].position, rows[0].transaction) != (cursor.position, cursor.transaction):
+    if not rows or (rows[0].position, rows[0].transaction_id) != (cursor.position, cursor.transaction_id):
         return _NOT_IN_HISTORY_REASON
     return _TRIMMED_REASON if rows[0].body is None else ""
 
 
-def _changes_in_entries(
+def _iterate_entry_changes(
     entries: Sequence[FeedEntry],
-) -> Iterator[tuple[str, Operation, Fields | None, Fields | None, str]]:
+) -> Iterator[tuple[str, ChangeOperation, ValuesByName | None, ValuesByName | None, str]]:
     table, columns = "", list[str]()
     for entry in entries:
         match entry:
-            case RowEntry(old, new):
-                op: Operation = "insert" if old is None else "delete" if new is None else "update"
-                before: Fields | None = None if old is None else dict(zip(columns, old, strict=True))
-                after: Fields | None = None if new is None else dict(zip(columns, new, strict=True))
+            case RowChangeEntry(old, new):
+                op: ChangeOperation = "insert" if old is None else "delete" if new is None else "update"
+                before: ValuesByName | None = None if old is None else dict(zip(columns, old, strict=True))
+                after: ValuesByName | None = None if new is None else dict(zip(columns, new, strict=True))
                 yield table, op, before, after, ""
-            case ColumnsEntry():
+            case TableHeaderEntry():
                 table, columns = entry.table, entry.columns
-            case SchemaEntry():
+            case SchemaChangeEntry():
                 current = entry.new or entry.old
                 yield (
                     current.name if current else "",
                     "schema",
-                    fields_of(entry.old),
-                    fields_of(entry.new),
+                    table_definition_as_dict(entry.old),
+                    table_definition_as_dict(entry.new),
                     entry.sql,
                 )
-            case GapEntry():
+            case RecordingGapEntry():
                 yield entry.table, "gap", None, None, ""

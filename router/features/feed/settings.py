@@ -9,7 +9,7 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.feed import ALTER_FEED_SQL, Alteration, FeedSettings
+from raylite.policies.features.feed import ALTER_FEED_SQL, FeedSettings, FeedSettingsChange
 from raylite.policies.query import Mode, Statement
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.conversion import type_name
@@ -37,7 +37,7 @@ class FeedInfo(msgspec.Struct, frozen=True):
     cursor: str | None
 
 
-async def feed_info(asker: Asker, seconds: float | None = None) -> FeedInfo:
+async def read_feed_info(asker: Asker, seconds: float | None = None) -> FeedInfo:
     """Read the change feed's settings, size and end cursor."""
     settings, cursor, size = await read_feed_state(asker, seconds) or (FeedSettings(), None, 0)
     tables = tuple(one.name for one in settings.tables)
@@ -45,11 +45,11 @@ async def feed_info(asker: Asker, seconds: float | None = None) -> FeedInfo:
 
 
 async def alter_feed(
-    asker: Asker, alteration: Alteration, seconds: float | None, permit: WritePermit | None = None
+    asker: Asker, alteration: FeedSettingsChange, seconds: float | None, permit: WritePermit | None = None
 ) -> None:
     """Change the feed's settings with an ordinary write."""
     statement = Statement(ALTER_FEED_SQL, (msgspec.json.encode(alteration).decode(),))
-    await asker.ask(Mode.RUN, (statement,), seconds, permit)
+    await asker.run_query(Mode.RUN, (statement,), seconds, permit)
 
 
 def validate_table_names(names: Sequence[object]) -> tuple[str, ...]:
@@ -65,15 +65,21 @@ def validate_table_names(names: Sequence[object]) -> tuple[str, ...]:
     return tuple(map(str, names))
 
 
-def retention_alteration(keep_seconds: object, keep_bytes: object) -> Alteration:
-    """Build the `Alteration` that sets the change feed's retention limits. Raise `ParameterError` if invalid."""
-    seconds, size = _validate_limit("keep_seconds", keep_seconds), _validate_limit("keep_bytes", keep_bytes)
-    return Alteration(
+def build_retention_alteration(keep_seconds: object, keep_bytes: object) -> FeedSettingsChange:
+    """Build the `FeedSettingsChange` that sets the change feed's retention limits.
+
+    Raise `ParameterError` if invalid.
+    """
+    seconds, size = (
+        _validate_retention_limit("keep_seconds", keep_seconds),
+        _validate_retention_limit("keep_bytes", keep_bytes),
+    )
+    return FeedSettingsChange(
         keep_seconds=seconds, keep_bytes=None if size is None else int(min(size, limits.DATABASE_BYTES))
     )
 
 
-def _validate_limit(name: str, value: object) -> float | None:
+def _validate_retention_limit(name: str, value: object) -> float | None:
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:

@@ -9,24 +9,24 @@ from typing import Final, NamedTuple, cast
 import msgspec
 
 from raylite.policies import limits
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import ParameterError, StatementError, Unreachable
 from raylite.policies.features.feed import (
     CHANGES_TABLE,
+    END_OF_RECORD_COUNT,
     SETTINGS_TABLE,
-    WHOLE_RECORD_COUNT,
     FeedCursor,
     FeedSettings,
     FeedTable,
-    fold_table_name,
+    casefold_table_name,
 )
 from raylite.policies.query import Statement, Value
 from raylite.router.execution.askers import Asker
-from raylite.router.execution.background import run_read_only
-from raylite.router.execution.cursors import AsyncRowStream, Batch, open_stream
+from raylite.router.execution.background import run_read_only_coroutine
+from raylite.router.execution.cursors import AsyncRowStream, RowBatch, open_row_stream
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.router.execution.results import Row
-from raylite.router.features.feed.reader import Fields, no_feed_error, query_feed
+from raylite.router.features.feed.reader import ValuesByName, no_feed_error, query_feed
 
 _FEED_STATE_SQL: Final = f"""
     SELECT position, txn, (SELECT settings FROM {SETTINGS_TABLE}),
@@ -38,7 +38,7 @@ _SNAPSHOT_SQL: Final = f"{_FEED_STATE_SQL} -- and the rows of a snapshot"
 
 Its SQL differs from `_FEED_STATE_SQL`, because query statistics and the choice of connection depend on the SQL text.
 """
-_SNAPSHOT_ATTEMPTS: Final = 5
+_MAX_SNAPSHOT_ATTEMPTS: Final = 5
 
 
 class FeedState(NamedTuple):
@@ -57,7 +57,9 @@ async def read_feed_state(asker: Asker, seconds: float | None) -> FeedState | No
 
 def _parse_state_row(asker: Asker, row: Sequence[Value]) -> FeedState:
     position, transaction, settings, size = cast("tuple[int, bytes, str, int]", row)
-    cursor = FeedCursor(origin(asker.database_id).history, position, WHOLE_RECORD_COUNT, transaction)
+    cursor = FeedCursor(
+        initial_bookmark(asker.database_id).history, position, END_OF_RECORD_COUNT, transaction
+    )
     return FeedState(msgspec.json.decode(settings, type=FeedSettings), str(cursor), size)
 
 
@@ -70,12 +72,12 @@ class AsyncSnapshot(AsyncioIterator):
     """
 
     def __init__(
-        self, stream: AsyncRowStream, tables: Sequence[FeedTable], cursor: str, first: Batch
+        self, stream: AsyncRowStream, tables: Sequence[FeedTable], cursor: str, first: RowBatch
     ) -> None:
-        self._stream, self._unread = stream, deque(first)
-        self._tables, self._table_index = tables, -1
+        self._stream, self._buffered_rows = stream, deque(first)
+        self._tables, self._current_table_index = tables, -1
         self.cursor = cursor
-        self.tables: dict[str, Fields] = {one.name: msgspec.structs.asdict(one) for one in tables}
+        self.tables: dict[str, ValuesByName] = {one.name: msgspec.structs.asdict(one) for one in tables}
 
     def __repr__(self) -> str:
         return f"<snapshot of {', '.join(self.tables) or 'no tables'} at {self.cursor}>"
@@ -88,27 +90,27 @@ class AsyncSnapshot(AsyncioIterator):
 
     async def fill(self) -> None:
         """Internal: fetch batches until a row is ready or the snapshot has ended."""
-        while not self._has_row() and (batch := await anext(self._stream, None)):
-            self._unread += batch
+        while not self._has_buffered_row() and (batch := await anext(self._stream, None)):
+            self._buffered_rows += batch
 
     def take(self) -> tuple[str, Row] | None:
         """Internal: return the next row that was fetched, or None."""
-        if not self._has_row():
+        if not self._has_buffered_row():
             return None
         self._stream.note_use()
-        table = self._tables[self._table_index]
-        return table.name, dict(zip(table.columns, self._unread.popleft(), strict=True))
+        table = self._tables[self._current_table_index]
+        return table.name, dict(zip(table.columns, self._buffered_rows.popleft(), strict=True))
 
-    def _has_row(self) -> bool:
+    def _has_buffered_row(self) -> bool:
         """Return whether a data row is buffered. First consume the empty rows that mark the start of each table."""
-        while self._unread and not self._unread[0]:
-            self._unread.popleft()
-            self._table_index += 1
-        return bool(self._unread)
+        while self._buffered_rows and not self._buffered_rows[0]:
+            self._buffered_rows.popleft()
+            self._current_table_index += 1
+        return bool(self._buffered_rows)
 
     async def close(self) -> None:
         """Discard the unread rows. See `Snapshot.close`."""
-        self._unread.clear()
+        self._buffered_rows.clear()
         await self._stream.close()
 
 
@@ -125,35 +127,35 @@ class Snapshot(BlockingIterator):
     """
 
     def __init__(self, inner: AsyncSnapshot, seconds: float) -> None:
-        self._inner, self._seconds = inner, seconds + limits.THREAD_GRACE_SECONDS
+        self._async_snapshot, self._timeout_seconds = inner, seconds + limits.BLOCKING_CALL_GRACE_SECONDS
         self.cursor: str = inner.cursor
-        self.tables: dict[str, Fields] = inner.tables
+        self.tables: dict[str, ValuesByName] = inner.tables
 
     def __repr__(self) -> str:
-        return repr(self._inner)
+        return repr(self._async_snapshot)
 
     def __next__(self) -> tuple[str, Row]:
-        if (row := self._inner.take()) is None:
-            run_read_only(self._inner.fill(), self._seconds)
-            if (row := self._inner.take()) is None:
+        if (row := self._async_snapshot.take()) is None:
+            run_read_only_coroutine(self._async_snapshot.fill(), self._timeout_seconds)
+            if (row := self._async_snapshot.take()) is None:
                 raise StopIteration
         return row
 
     def close(self) -> None:
         """Discard the unread rows, and free them on the server."""
-        run_read_only(self._inner.close(), self._seconds)
+        run_read_only_coroutine(self._async_snapshot.close(), self._timeout_seconds)
 
 
 async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | None) -> AsyncSnapshot:
     """Open a snapshot of the named tables, or of all tables of the feed. Retry if their schema changes meanwhile."""
     state = await read_feed_state(asker, seconds)
-    for _ in range(_SNAPSHOT_ATTEMPTS):
+    for _ in range(_MAX_SNAPSHOT_ATTEMPTS):
         if state is None:
             raise no_feed_error(asker)
         tables = _selected_tables(state.settings, names)
         select = Statement(_SNAPSHOT_SQL, is_own=True, tables=tuple(one.name for one in tables))
         try:
-            stream = await open_stream(asker, select, seconds)
+            stream = await open_row_stream(asker, select, seconds)
         except StatementError:
             state = await read_feed_state(asker, seconds)
             if state is not None and _selected_tables(state.settings, names) == tables:
@@ -172,10 +174,10 @@ async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | Non
 
 
 def _selected_tables(settings: FeedSettings, names: Sequence[str]) -> list[FeedTable]:
-    tables = {fold_table_name(one.name): one for one in settings.tables}
+    tables = {casefold_table_name(one.name): one for one in settings.tables}
     for name in names:
-        if fold_table_name(name) not in tables:
+        if casefold_table_name(name) not in tables:
             raise ParameterError(
                 f"the table {name!r} is not in the change feed", "Call `enable_changes()` for it first."
             )
-    return [tables[key] for key in dict.fromkeys(map(fold_table_name, names)) or tables]
+    return [tables[key] for key in dict.fromkeys(map(casefold_table_name, names)) or tables]

@@ -9,9 +9,9 @@ from typing import NoReturn
 
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.router.execution.askers import Asker
-from raylite.router.execution.background import run_read_only
-from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleConsumerWait
-from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.background import run_read_only_coroutine
+from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleConsumerWaiter
+from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.features.feed.reader import Change, FeedReader
 
 
@@ -30,19 +30,19 @@ class _ChangeIteratorBase:
         is_number = isinstance(idle_timeout, int | float) and not isinstance(idle_timeout, bool)
         if idle_timeout is not None and not (is_number and idle_timeout >= 0):
             raise ParameterError(f"idle_timeout must be None or a number of seconds, not {idle_timeout!r}")
-        seconds = None if timeout is None else timeout_seconds(timeout, 0.0, asker.config)
+        seconds = None if timeout is None else resolve_timeout_seconds(timeout, 0.0, asker.config)
         self._reader = FeedReader(asker, after, follow=follow, seconds=seconds)
-        self._database = asker.router.name
-        self._idle_seconds = math.inf if idle_timeout is None else idle_timeout
-        self._unread: deque[Change] = deque()
-        self._waiter = SingleConsumerWait(
+        self._database_name = asker.router.name
+        self._idle_timeout_seconds = math.inf if idle_timeout is None else idle_timeout
+        self._buffered_changes: deque[Change] = deque()
+        self._waiter = SingleConsumerWaiter(
             "another thread or task is already waiting for this iterator's next change",
             "Call `changes()` once for each consumer.",
         )
         self.cursor = after
 
     def __repr__(self) -> str:
-        return f"<{'closed ' if self._waiter.is_closed else ''}change feed of {self._database}>"
+        return f"<{'closed ' if self._waiter.is_closed else ''}change feed of {self._database_name}>"
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
@@ -55,19 +55,19 @@ class _ChangeIteratorBase:
         """The name of the primary or replica that served the latest read, or `""` before the first."""
         return self._reader.served_by
 
-    async def _fill(self, seconds: float) -> None:
+    async def _fill_buffer_if_empty(self, seconds: float) -> None:
         """Wait for unread changes, for at most `seconds` and until `close`."""
-        if not self._unread:
-            await self._waiter.wait(partial(self._read, seconds))
+        if not self._buffered_changes:
+            await self._waiter.wait(partial(self._read_into_buffer, seconds))
 
-    async def _read(self, seconds: float) -> None:
-        self._unread += await self._reader.read(seconds)
+    async def _read_into_buffer(self, seconds: float) -> None:
+        self._buffered_changes += await self._reader.read(seconds)
 
-    def _take(self) -> Change | None:
-        if self._waiter.is_closed or not self._unread:
+    def _take_buffered_change(self) -> Change | None:
+        if self._waiter.is_closed or not self._buffered_changes:
             return None
-        self.cursor = self._unread[0].cursor
-        return self._unread.popleft()
+        self.cursor = self._buffered_changes[0].cursor
+        return self._buffered_changes.popleft()
 
 
 class Changes(_ChangeIteratorBase, BlockingIterator):
@@ -81,9 +81,9 @@ class Changes(_ChangeIteratorBase, BlockingIterator):
     """
 
     def __next__(self) -> Change:
-        if not (self._unread or self._waiter.is_closed):
-            run_read_only(self._fill(self._idle_seconds))
-        if (change := self._take()) is None:
+        if not (self._buffered_changes or self._waiter.is_closed):
+            run_read_only_coroutine(self._fill_buffer_if_empty(self._idle_timeout_seconds))
+        if (change := self._take_buffered_change()) is None:
             raise StopIteration
         return change
 
@@ -100,19 +100,19 @@ class AsyncChanges(_ChangeIteratorBase, AsyncioIterator):
     """
 
     async def __anext__(self) -> Change:
-        await self._fill(self._idle_seconds)
-        if (change := self._take()) is None:
+        await self._fill_buffer_if_empty(self._idle_timeout_seconds)
+        if (change := self._take_buffered_change()) is None:
             raise StopAsyncIteration
         return change
 
     async def start(self) -> None:
         """Internal: read the first page without waiting for a change, so that a bad cursor raises now."""
-        self._unread += await self._reader.read_page()
+        self._buffered_changes += await self._reader.read_page()
 
     async def read(self, seconds: float) -> list[Change]:
         """Internal: return the next changes. The list is empty at the end, or if there is none within `seconds`."""
-        await self._fill(seconds)
-        return [*iter(self._take, None)]
+        await self._fill_buffer_if_empty(seconds)
+        return [*iter(self._take_buffered_change, None)]
 
     async def close(self) -> None:
         """End the iteration. See `Changes.close`."""

@@ -9,19 +9,19 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import ColumnType, TableLoad
 from raylite.policies.features.transfer import ImportCommitted, TransferFormat
-from raylite.policies.query import Mode, OwnSql
+from raylite.policies.query import InternalSqlText, Mode
 from raylite.policies.session import FIRST_PRIMARY, begin
-from raylite.policies.sql.tokens import quoted
+from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.execution.askers import PrimaryAsker, select
-from raylite.router.execution.cursors import open_stream
-from raylite.router.execution.parameters import checked_statement, timeout_seconds
+from raylite.router.execution.cursors import open_row_stream
+from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.router.execution.session_order import session_of
 from raylite.router.features.files.tables.batches import RowEncoder
-from raylite.router.features.files.tables.formats import Format, require_extra
+from raylite.router.features.files.tables.formats import Format, require_files_extra
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
 from raylite.router.features.files.tables.output import TableOutput
 from raylite.router.features.files.tables.target import COLUMNS_SQL, TargetTable, check_table_name
@@ -31,7 +31,7 @@ from raylite.router.features.files.transfer.importing import Importer
 from raylite.router.features.files.transfer.local_files import ensure_regular_file, temporary_folder
 
 
-async def load(
+async def load_table(
     asker: PrimaryAsker,
     table: str,
     source: object,
@@ -43,8 +43,8 @@ async def load(
 
     See `Database.load`.
     """
-    require_extra("loading a table")
-    stop = _deadline(asker, timeout)
+    require_files_extra("loading a table")
+    stop = _deadline_from_timeout(asker, timeout)
     target = await describe_table(asker, table, stop.seconds_left)
     encoder, report = RowEncoder(target, options), partial(_report_progress, stop, progress)
     with temporary_folder() as folder:
@@ -57,10 +57,14 @@ async def load(
     return build_load_result(target, columns, encoder.rows, notes, imported)
 
 
-async def load_staged(asker: PrimaryAsker, staged: TableLoad, timeout: float | None) -> ImportCommitted:
+async def load_from_staging_table(
+    asker: PrimaryAsker, staged: TableLoad, timeout: float | None
+) -> ImportCommitted:
     """Have the primary move the rows of a staging table into the target table. Repeating the call changes nothing."""
     with temporary_folder() as folder:
-        return await _send_upload_file(asker, folder / "rows", staged, _deadline(asker, timeout), None)
+        return await _send_upload_file(
+            asker, folder / "rows", staged, _deadline_from_timeout(asker, timeout), None
+        )
 
 
 async def describe_table(asker: PrimaryAsker, table: str, seconds: float) -> TargetTable:
@@ -81,8 +85,8 @@ def build_load_result(
     declared = {}
     for name, kind in columns.items():
         existing = target.column(name)
-        declared[existing.name if existing else name] = existing.declared if existing else kind.value
-    return Loaded(target.table, rows, declared, tuple(notes), imported.bookmark, imported.served_by)
+        declared[existing.name if existing else name] = existing.declared_type if existing else kind.value
+    return Loaded(target.table_name, rows, declared, tuple(notes), imported.bookmark, imported.served_by)
 
 
 async def export_table(
@@ -101,15 +105,17 @@ async def export_table(
             "Name one table with `table=` or `--table`, or export the database to a .sql or .db file.",
         )
     if table_format is Format.PARQUET:
-        require_extra("writing Parquet")
-    stop = _deadline(asker, timeout)
+        require_files_extra("writing Parquet")
+    stop = _deadline_from_timeout(asker, timeout)
     target = await describe_table(asker, tables[0], stop.seconds_left)
     if not target.columns:
-        raise ParameterError(f"there is no table {target.table!r} to export")
+        raise ParameterError(f"there is no table {target.table_name!r} to export")
     session = session_of(asker, begin(FIRST_PRIMARY))
-    statement = checked_statement(Mode.RUN, OwnSql(f"SELECT * FROM {quoted(target.table)}"))
+    statement = build_validated_statement(
+        Mode.RUN, InternalSqlText(f"SELECT * FROM {quote_identifier(target.table_name)}")
+    )
     with TableOutput(path, table_format, stop) as output:
-        async with await open_stream(session, statement, max(stop.seconds_left, 0.001)) as rows:
+        async with await open_row_stream(session, statement, max(stop.seconds_left, 0.001)) as rows:
             await run_on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)
             async for batch in rows:
                 size = await run_on_thread(partial(output.write, batch), stop)
@@ -123,7 +129,7 @@ def _write_upload_file(
     options: ReadOptions,
     encoder: RowEncoder,
     upload: Path,
-    stop: Stop,
+    stop: CancellationToken,
     report: Callable[[Step], None],
 ) -> list[str]:
     """Encode the source's rows into the file `upload`, and return the warnings to show to the user. Blocks.
@@ -132,31 +138,39 @@ def _write_upload_file(
     """
     from raylite.router.features.files.tables.sources import SourceReader  # noqa: PLC0415 - it needs the extra
 
-    reading = SourceReader(encoder.target, options, report)
+    reading = SourceReader(encoder.target_table, options, report)
     if isinstance(source, str | os.PathLike):
         name = os.fsdecode(source)
         path = ensure_regular_file(Path(name), upload.parent, stop, report)
-        batches = reading.from_file(path, name, upload.with_name("cells"))
+        batches = reading.read_file(path, name, upload.with_name("cells"))
     else:
-        batches = reading.from_object(source)
-    write_chunks(upload, (chunk for batch in batches for chunk in encoder.encode(batch)), stop.check)
-    return [*reading.notes, *encoder.notes.values()]
+        batches = reading.read_in_memory_data(source)
+    write_chunks(
+        upload,
+        (chunk for batch in batches for chunk in encoder.encode(batch)),
+        stop.raise_if_cancelled_or_expired,
+    )
+    return [*reading.user_notes, *encoder.user_notes.values()]
 
 
 async def _send_upload_file(
-    asker: PrimaryAsker, upload: Path, trailer: TableLoad, stop: Stop, progress: ProgressCallback | None
+    asker: PrimaryAsker,
+    upload: Path,
+    trailer: TableLoad,
+    stop: CancellationToken,
+    progress: ProgressCallback | None,
 ) -> ImportCommitted:
     await run_on_thread(partial(write_trailer, upload, trailer), stop)
     importer = Importer(asker.router, asker.database_id, stop, progress or (lambda step: None))
-    return await importer.send(upload, TransferFormat.ROWS)
+    return await importer.upload_and_apply(upload, TransferFormat.ROWS)
 
 
-def _deadline(asker: PrimaryAsker, timeout: float | None) -> Stop:
+def _deadline_from_timeout(asker: PrimaryAsker, timeout: float | None) -> CancellationToken:
     config = asker.config
-    return Stop(timeout_seconds(timeout, config.max_query_seconds, config))
+    return CancellationToken(resolve_timeout_seconds(timeout, config.max_query_seconds, config))
 
 
-def _report_progress(stop: Stop, progress: ProgressCallback | None, step: Step) -> None:
-    stop.check()
+def _report_progress(stop: CancellationToken, progress: ProgressCallback | None, step: Step) -> None:
+    stop.raise_if_cancelled_or_expired()
     if progress is not None:
         progress(step)

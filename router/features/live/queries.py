@@ -21,18 +21,18 @@ from raylite.policies.features.watch import results_digest
 from raylite.policies.query import Statement, Watch
 from raylite.policies.session import PRIMARY_ONLY_STATE
 from raylite.router.execution.askers import Asker, PrimaryAsker
-from raylite.router.execution.background import run_read_only
-from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleConsumerWait
-from raylite.router.execution.json_encoding import encodes_as_object
-from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.background import run_read_only_coroutine
+from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleConsumerWaiter
+from raylite.router.execution.json_encoding import make_json_encodable
+from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import Result, TimedAnswer, results_of
 from raylite.router.execution.session_order import SessionAsker, session_of
-from raylite.router.query.watch import poll
+from raylite.router.query.watch import send_long_poll
 
 _SESSION_FUNCTION_PATTERN: Final = re.compile(r"last_insert_rowid|changes\W*\(", re.IGNORECASE)
 
 
-@encodes_as_object
+@make_json_encodable
 class LiveResult(Result, frozen=True, dict=True):
     """A `Result` that a live query returned.
 
@@ -68,46 +68,48 @@ class ResultPoller:
         digest: The digest of a result that the consumer already has.
 
     Attributes:
-        digest: The digest of the last accepted result.
+        last_result_digest: The digest of the last accepted result.
     """
 
     def __init__(
         self, session: SessionAsker, statement: Statement, seconds: float, digest: bytes = b""
     ) -> None:
-        self.session, self.digest = session, digest
-        self._seconds, self._last_seen_bookmark = seconds, ""
-        self._query = session.read_query(statement, seconds)
+        self.session, self.last_result_digest = session, digest
+        self._timeout_seconds, self._last_seen_bookmark = seconds, ""
+        self._query = session.build_read_query(statement, seconds)
         if not _SESSION_FUNCTION_PATTERN.search(
             statement.sql
         ):  # different counters would keep sessions from sharing runs
             self._query = replace(self._query, recalls=None)
 
-    async def wait(self, idle_seconds: float) -> TimedAnswer | None:
-        """Wait for a result that differs from the last one passed to `accept`. Return None after `idle_seconds`.
+    async def wait_for_changed_result(self, idle_seconds: float) -> TimedAnswer | None:
+        """Wait for a result that differs from the last one passed to `mark_result_consumed`.
 
-        The same result is returned again until it is passed to `accept`, so an interrupt loses nothing.
+        Return None after `idle_seconds`.
+
+        The same result is returned again until it is passed to `mark_result_consumed`, so an interrupt loses nothing.
         """
         session, until = self.session, boottime() + idle_seconds
         while True:
             if session.doubts:
-                await session.resolve_in_doubt(self._seconds)
-            state, began = session.state, boottime()
+                await session.resolve_in_doubt_writes(self._timeout_seconds)
+            state, began = session.snapshot_state, boottime()
             # If only the session's next read must use the primary, force a new run. A long poll may reuse an old one.
             after = "" if state.needs_primary and not state.always_primary else self._last_seen_bookmark
-            wait = max(0.0, min(until - began, limits.WATCH_POLL_SECONDS)) if after else 0.0
+            wait = max(0.0, min(until - began, limits.LIVE_QUERY_LONG_POLL_SECONDS)) if after else 0.0
             query = replace(
                 self._query,
                 bookmark=state.text,
-                seconds=wait + self._seconds,
+                seconds=wait + self._timeout_seconds,
                 primary=state.needs_primary,
-                watch=Watch(after, self.digest, wait, self._seconds),
+                watch=Watch(after, self.last_result_digest, wait, self._timeout_seconds),
             )
-            answer, attempts = await poll(session.router, query)
+            answer, attempts = await send_long_poll(session.router, query)
             if answer.results:
                 return TimedAnswer(answer, attempts, 1000 * (boottime() - began))
             self._last_seen_bookmark = answer.seen
             if not after:
-                session.advance(answer.bookmark)
+                session.advance_bookmark(answer.bookmark)
             if boottime() >= until:
                 if not after or max(answer.bookmark, query.bookmark) <= answer.seen:
                     return None
@@ -115,11 +117,11 @@ class ResultPoller:
                     ""  # no run has seen the latest commit yet, so one last run decides
                 )
 
-    def accept(self, asked: TimedAnswer) -> str:
+    def mark_result_consumed(self, asked: TimedAnswer) -> str:
         """Mark a result as delivered to the consumer, and return the result's bookmark. Any thread may call this."""
         answer = asked.answer
-        self.session.advance(answer.bookmark)
-        self.digest, self._last_seen_bookmark = results_digest(answer.results), answer.seen
+        self.session.advance_bookmark(answer.bookmark)
+        self.last_result_digest, self._last_seen_bookmark = results_digest(answer.results), answer.seen
         return answer.bookmark
 
 
@@ -129,12 +131,12 @@ class _LiveQueryBase:
     def __init__(
         self, asker: Asker, statement: Statement, seconds: float | None, idle_seconds: float | None
     ) -> None:
-        session = _session_for_watch(asker)
+        session = _session_for_live_query(asker)
         self._poller = ResultPoller(
-            session, statement, timeout_seconds(seconds, session.seconds, asker.config)
+            session, statement, resolve_timeout_seconds(seconds, session.seconds, asker.config)
         )
-        self._sql, self._idle_seconds = statement.sql, _validate_idle_timeout(idle_seconds)
-        self._waiter = SingleConsumerWait(
+        self._sql, self._idle_timeout_seconds = statement.sql, _validate_idle_timeout(idle_seconds)
+        self._waiter = SingleConsumerWaiter(
             "another thread or task is already waiting for this live query",
             "Call `watch()` once for each consumer.",
         )
@@ -147,15 +149,17 @@ class _LiveQueryBase:
             "pickling a live query", "Pass the statement, and call `watch()` in the other process."
         )
 
-    async def _wait(self) -> TimedAnswer | None:
+    async def _wait_for_next_result(self) -> TimedAnswer | None:
         """Return the next result, or None if the iterator was closed or the idle timeout has passed."""
-        return await self._waiter.wait(partial(self._poller.wait, self._idle_seconds))
+        return await self._waiter.wait(
+            partial(self._poller.wait_for_changed_result, self._idle_timeout_seconds)
+        )
 
-    def _accept_result(self, asked: TimedAnswer | None) -> LiveResult | None:
+    def _consume_result(self, asked: TimedAnswer | None) -> LiveResult | None:
         if asked is None:
             return None
         result = results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
-        return _live_result(result, self._poller.accept(asked))
+        return _live_result(result, self._poller.mark_result_consumed(asked))
 
 
 class LiveQuery(_LiveQueryBase, BlockingIterator):
@@ -167,7 +171,7 @@ class LiveQuery(_LiveQueryBase, BlockingIterator):
     """
 
     def __next__(self) -> LiveResult:
-        if (result := self._accept_result(run_read_only(self._wait()))) is None:
+        if (result := self._consume_result(run_read_only_coroutine(self._wait_for_next_result()))) is None:
             raise StopIteration
         return result
 
@@ -180,7 +184,7 @@ class AsyncLiveQuery(_LiveQueryBase, AsyncioIterator):
     """The asyncio version of `LiveQuery`, for use with `async for` and `async with`."""
 
     async def __anext__(self) -> LiveResult:
-        if (result := self._accept_result(await self._wait())) is None:
+        if (result := self._consume_result(await self._wait_for_next_result())) is None:
             raise StopAsyncIteration
         return result
 
@@ -189,10 +193,10 @@ class AsyncLiveQuery(_LiveQueryBase, AsyncioIterator):
         self._waiter.close()
 
 
-def _session_for_watch(asker: Asker) -> SessionAsker:
+def _session_for_live_query(asker: Asker) -> SessionAsker:
     if isinstance(asker, SessionAsker):
         return asker
-    if isinstance(asker, PrimaryAsker) and not asker.is_past:
+    if isinstance(asker, PrimaryAsker) and not asker.is_reading_past_state:
         return session_of(asker, PRIMARY_ONLY_STATE)
     raise NotAllowed(
         "watching a statement of a transaction or of a past state",

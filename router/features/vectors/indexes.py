@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import (
@@ -22,26 +22,30 @@ from raylite.policies.errors import (
     ParameterError,
     Unavailable,
 )
-from raylite.policies.features.feed import fold_table_name
-from raylite.policies.features.vector_guard import check_table
+from raylite.policies.features.feed import casefold_table_name
+from raylite.policies.features.vector_guard import check_not_vector_table
 from raylite.policies.features.vectors import (
     CREATE_REQUESTS_TABLE_SQL,
-    ELEMENT_BYTES,
-    REQUESTS_TABLE,
-    IndexRequest,
+    INDEX_REQUESTS_TABLE,
+    VECTOR_ELEMENT_BYTES,
     VectorIndex,
-    describe_mismatch,
-    is_vector_sql,
+    VectorIndexRequest,
+    describe_invalid_vector,
     needs_training,
+    valid_vector_condition_sql,
 )
 from raylite.policies.query import Mode, Value
 from raylite.policies.session import FIRST_PRIMARY, begin
-from raylite.policies.sql.tokens import quoted
+from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.execution.askers import PrimaryAsker, select
-from raylite.router.execution.parameters import bound_statement, checked_statement, timeout_seconds
+from raylite.router.execution.parameters import (
+    bind_statement,
+    build_validated_statement,
+    resolve_timeout_seconds,
+)
 from raylite.router.execution.session_order import session_of
 from raylite.router.features.files.transfer.common import run_on_thread
-from raylite.router.features.vectors.search import check_metric, check_names
+from raylite.router.features.vectors.search import check_metric, check_table_and_column_names
 
 _POLL_BACKOFF: Final = Backoff(0.005, 0.25)
 _MIN_TIMEOUT_SECONDS: Final = 0.001
@@ -68,9 +72,9 @@ async def create_index(
     timeout: float | None,
 ) -> VectorIndex:
     """Create or update a column's index, and wait until it is built. See `Database.create_vector_index`."""
-    check_names(table, column)
+    check_table_and_column_names(table, column)
     check_metric(metric)
-    check_table(table)
+    check_not_vector_table(table)
     # Programs without vector indexes import neither NumPy nor SQLite.
     from raylite.router.features.vectors import training  # noqa: PLC0415
 
@@ -82,16 +86,16 @@ async def create_index(
         dimensions = existing.dimensions if existing else await vectors.first_vector_dimensions()
     _check_dimensions(dimensions)
     metric = metric or (existing.metric if existing else "cosine")
-    rows = await vectors.count()
+    rows = await vectors.count_vectors()
     if existing and not (rebuild or existing.problem):
         is_same = (existing.metric, existing.dimensions) == (metric, dimensions)
         if is_same and not needs_training(existing.trained_rows, rows, dimensions):
             return existing
     await vectors.check_vectors(dimensions)
-    request = IndexRequest(table, column, metric, dimensions)
+    request = VectorIndexRequest(table, column, metric, dimensions)
     if needs_training(0, rows, dimensions):
-        request = await vectors.train(request, rows)
-    created = await vectors.submit(request)
+        request = await vectors.train_index_model(request, rows)
+    created = await vectors.submit_index_request(request)
     if created is None or created.problem:
         reason = created.problem if created else "the table or the index was dropped meanwhile"
         raise ParameterError(f"the vector index on {table}.{column} could not be built: {reason}")
@@ -100,11 +104,11 @@ async def create_index(
 
 async def drop_index(asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> bool:
     """Drop a column's index, and return whether it had one. See `Database.drop_vector_index`."""
-    check_names(table, column)
+    check_table_and_column_names(table, column)
     vectors = _VectorColumn(asker, table, column, timeout)
-    if await vectors.index() is None:
+    if await vectors.find_index() is None:
         return False
-    await vectors.submit(IndexRequest(table, column))
+    await vectors.submit_index_request(VectorIndexRequest(table, column))
     return True
 
 
@@ -123,12 +127,12 @@ class _VectorColumn:
 
     def __init__(self, asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> None:
         config = asker.config
-        self._timeout = timeout_seconds(timeout, config.max_query_seconds, config)
-        self._stop = Stop(self._timeout)
-        self._primary, self._session = asker, session_of(asker, begin(FIRST_PRIMARY))
+        self._timeout_seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)
+        self._cancellation_token = CancellationToken(self._timeout_seconds)
+        self._primary_executor, self._session = asker, session_of(asker, begin(FIRST_PRIMARY))
         self._table, self._column = table, column
-        self._value = f"t.{quoted(column)}"
-        self._from_clause = f"FROM {quoted(table)} AS t WHERE {self._value} IS NOT NULL"
+        self._column_sql = f"t.{quote_identifier(column)}"
+        self._from_clause = f"FROM {quote_identifier(table)} AS t WHERE {self._column_sql} IS NOT NULL"
 
     async def check_column(self) -> None:
         """Raise `ParameterError` unless the column exists and can have a vector index."""
@@ -145,44 +149,45 @@ class _VectorColumn:
 
     async def first_vector_dimensions(self) -> int:
         """Return the number of dimensions of the column's first vector."""
-        first = f"SELECT length({self._value}) {self._from_clause} AND typeof({self._value}) = 'blob' LIMIT 1"
+        first = f"SELECT length({self._column_sql}) {self._from_clause} AND typeof({self._column_sql}) = 'blob' LIMIT 1"
         for (size,) in await self._select(first):
-            return max(1, int(size) // ELEMENT_BYTES)
+            return max(1, int(size) // VECTOR_ELEMENT_BYTES)
         raise ParameterError(
             f"{self._table}.{self._column} holds no blob from which to tell the size of its vectors",
             "Store the vectors as float32 arrays first, or pass `dimensions`.",
         )
 
-    async def count(self) -> int:
+    async def count_vectors(self) -> int:
         """Return the number of rows that have a vector."""
         return int((await self._select(f"SELECT count(*) {self._from_clause}"))[0][0])
 
     async def check_vectors(self, dimensions: int) -> None:
         """Raise for the first value that is neither NULL nor a valid vector."""
-        described = f"t._rowid_, typeof({self._value}), length({self._value})"
+        described = f"t._rowid_, typeof({self._column_sql}), length({self._column_sql})"
         invalid = (
-            f"SELECT {described} {self._from_clause} AND NOT {is_vector_sql(self._value, dimensions)} LIMIT 1"
+            f"SELECT {described} {self._from_clause} AND NOT "
+            f"{valid_vector_condition_sql(self._column_sql, dimensions)} LIMIT 1"
         )
         for rowid, kind, size in await self._select(invalid):
-            problem = describe_mismatch(kind, size, dimensions)
+            problem = describe_invalid_vector(kind, size, dimensions)
             raise ParameterError(
                 f"the vector at rowid {rowid} of {self._table}.{self._column} {problem}",
                 "Correct the value or set it to NULL.",
             )
 
-    async def train(self, request: IndexRequest, rows: int) -> IndexRequest:
+    async def train_index_model(self, request: VectorIndexRequest, rows: int) -> VectorIndexRequest:
         """Train an index model on a random sample of the column's vectors, and return `request` with that model."""
         import numpy as np  # noqa: PLC0415 - programs without vectors do not pay for these imports
 
         from raylite.router.features.vectors.training import train  # noqa: PLC0415
 
-        vector_bytes = ELEMENT_BYTES * request.dimensions
-        size = min(limits.VECTOR_SAMPLE_ROWS, limits.VECTOR_SAMPLE_BYTES // vector_bytes)
+        vector_bytes = VECTOR_ELEMENT_BYTES * request.dimensions
+        size = min(limits.VECTOR_TRAINING_SAMPLE_ROWS, limits.VECTOR_TRAINING_SAMPLE_BYTES // vector_bytes)
         chosen = await self._select(f"SELECT t._rowid_ {self._from_clause} ORDER BY random() LIMIT ?", size)
         rowids, step = [rowid for (rowid,) in chosen], _SAMPLE_BATCH_BYTES // vector_bytes
         fetch = (
-            f"SELECT {self._value} FROM json_each(?) AS j CROSS JOIN {quoted(self._table)} AS t "
-            f"ON t._rowid_ = j.value WHERE {is_vector_sql(self._value, request.dimensions)}"
+            f"SELECT {self._column_sql} FROM json_each(?) AS j CROSS JOIN {quote_identifier(self._table)} AS t "
+            f"ON t._rowid_ = j.value WHERE {valid_vector_condition_sql(self._column_sql, request.dimensions)}"
         )
         packed = bytearray()
         for start in range(0, len(rowids), step):
@@ -191,38 +196,47 @@ class _VectorColumn:
         sample = np.frombuffer(packed, np.float32).reshape(-1, request.dimensions)
         if len(sample) < min(size, rows) // 2:  # most rows were deleted meanwhile
             return request
-        return await run_on_thread(partial(train, request, sample, rows, self._check_deadline), self._stop)
+        return await run_on_thread(
+            partial(train, request, sample, rows, self._check_deadline), self._cancellation_token
+        )
 
-    async def submit(self, request: IndexRequest) -> VectorIndex | None:
+    async def submit_index_request(self, request: VectorIndexRequest) -> VectorIndex | None:
         """Store a request to build or drop the index, wait until the primary has run it, and return the index."""
         values = msgspec.structs.astuple(request)
-        insert = bound_statement(
-            f"INSERT OR REPLACE INTO {REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values
+        insert = bind_statement(
+            f"INSERT OR REPLACE INTO {INDEX_REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values
         )
-        await self._primary.ask(
-            Mode.BATCH, (checked_statement(Mode.RUN, CREATE_REQUESTS_TABLE_SQL), insert), self._seconds_left()
+        await self._primary_executor.run_query(
+            Mode.BATCH,
+            (build_validated_statement(Mode.RUN, CREATE_REQUESTS_TABLE_SQL), insert),
+            self._seconds_left(),
         )
         try:
             return await self.wait_until_built()
         except Unavailable as error:
             reason = f"the primary has accepted the change of the vector index, but not finished it: {error.summary}"
-            raise OutcomeUnknown(self._primary.router.name, reason) from error
+            raise OutcomeUnknown(self._primary_executor.router.name, reason) from error
 
     async def wait_until_built(self) -> VectorIndex | None:
         """Wait until no build of the column's vector index is in progress. Return the index, or None."""
         for attempt in count():
-            index = await self.index()
+            index = await self.find_index()
             if index is None or not index.building:
                 break
-            await asyncio.sleep(_POLL_BACKOFF.delay(attempt, machine.here.random()))
+            await asyncio.sleep(_POLL_BACKOFF.delay_seconds(attempt, machine.current_machine.random()))
         return index
 
-    async def index(self) -> VectorIndex | None:
+    async def find_index(self) -> VectorIndex | None:
         """Return the column's vector index, or None if it has none."""
-        key = fold_table_name(self._table), fold_table_name(self._column)
-        found = await list_indexes(self._primary, self._seconds_left())
+        key = casefold_table_name(self._table), casefold_table_name(self._column)
+        found = await list_indexes(self._primary_executor, self._seconds_left())
         return next(
-            (one for one in found if (fold_table_name(one.table), fold_table_name(one.column)) == key), None
+            (
+                one
+                for one in found
+                if (casefold_table_name(one.table), casefold_table_name(one.column)) == key
+            ),
+            None,
         )
 
     async def _select(self, sql: str, *params: Value) -> list[tuple[Any, ...]]:
@@ -230,10 +244,10 @@ class _VectorColumn:
 
     def _seconds_left(self) -> float:
         self._check_deadline()
-        return min(max(self._stop.seconds_left, _MIN_TIMEOUT_SECONDS), self._timeout)
+        return min(max(self._cancellation_token.seconds_left, _MIN_TIMEOUT_SECONDS), self._timeout_seconds)
 
     def _check_deadline(self) -> None:
-        if self._stop.is_due:
+        if self._cancellation_token.is_cancelled_or_expired:
             raise Interrupted(
                 f"the work on the vector index of {self._table}.{self._column}", "Use a longer timeout."
             )

@@ -12,15 +12,15 @@ from typing import Any, Final
 from raylite.policies.errors import ParameterError, StatementError
 from raylite.policies.features.vectors import (
     DISTANCE_FUNCTIONS,
-    ELEMENT_BYTES,
     MAX_SQUARED_NORM,
     MIN_OVERSAMPLING,
     TUNED_NEIGHBOUR_COUNT,
+    VECTOR_ELEMENT_BYTES,
 )
 from raylite.policies.query import Statement, Value
-from raylite.policies.sql.tokens import TokenKind, quoted, tokens_of_kinds
+from raylite.policies.sql.tokens import TokenKind, quote_identifier, tokens_of_kinds
 from raylite.router.execution.conversion import type_name
-from raylite.router.execution.parameters import Parameters, bound_statement
+from raylite.router.execution.parameters import Parameters, bind_statement
 
 _FILTER_OVERFETCH_FACTOR: Final = 10
 """The factor by which a vector search with a filter increases the number of neighbours that it requests."""
@@ -29,7 +29,7 @@ _MIN_MATCHES_PER_RESULT_ROW: Final = 5
 the nearest rows, so the search compares all matching rows instead."""
 
 
-def search_statement(
+def build_search_statement(
     table: str,
     column: str,
     vector: object,
@@ -42,7 +42,7 @@ def search_statement(
     exact: bool,
 ) -> Statement:
     """Validate the arguments of a search and return its statement."""
-    check_names(table, column)
+    check_table_and_column_names(table, column)
     check_metric(metric)
     if isinstance(k, bool) or not hasattr(k, "__index__") or k < 1:
         raise ParameterError(f"k must be a positive integer, not {k!r}")
@@ -57,34 +57,34 @@ def search_statement(
     own = (
         table,
         column,
-        query_vector_bytes(vector),
+        encode_query_vector(vector),
         neighbours,
         metric,
         0 if exact else effort,
         _MIN_MATCHES_PER_RESULT_ROW * tuned,
         k,
     )
-    return bound_statement(_search_sql(table, column, where, names), (*given, *own))
+    return bind_statement(_search_sql(table, column, where, names), (*given, *own))
 
 
 @lru_cache(64)
 def _search_sql(table: str, column: str, where: str | None, columns: tuple[str, ...] | None) -> str:
     """Return the SQL of a search.
 
-    SQLite numbers named parameters in the order of their first use, which `search_statement` follows.
+    SQLite numbers named parameters in the order of their first use, which `build_search_statement` follows.
     With a bare parameter after LIMIT, SQLite would compile the statement again for each search.
     """
-    source = quoted(table)
+    source = quote_identifier(table)
     indexed = "raylite_vector_metric(:_table, :_column)"
     distance = (
         f"CASE ifnull(:_metric, {indexed}) WHEN 'l2' THEN sqrt(vec1_l2_distance(m.vector, :_query)) "
         "ELSE max(vec1_cos_distance(m.vector, :_query), 0.0) END"
     )
-    selected = "t.*, " if columns is None else "".join(f"t.{quoted(one)}, " for one in columns)
+    selected = "t.*, " if columns is None else "".join(f"t.{quote_identifier(one)}, " for one in columns)
     return f"""WITH
 _matching AS NOT MATERIALIZED (
-  SELECT {source}._rowid_ AS id, {source}.{quoted(column)} AS vector FROM {source}
-  WHERE {source}.{quoted(column)} IS NOT NULL AND ({"1" if where is None else where}
+  SELECT {source}._rowid_ AS id, {source}.{quote_identifier(column)} AS vector FROM {source}
+  WHERE {source}.{quote_identifier(column)} IS NOT NULL AND ({"1" if where is None else where}
 )),
 _candidates AS NOT MATERIALIZED (
   SELECT key AS place, value AS id FROM json_each(raylite_vector_candidates(:_table, :_column, :_query, :_neighbours,
@@ -104,7 +104,7 @@ WHERE b.distance IS NOT NULL ORDER BY b.distance, b.id"""
 def _bind_filter_parameters(where: str | None, params: Parameters) -> tuple[Value, ...]:
     if where is not None and not (isinstance(where, str) and where.strip()):
         raise ParameterError(f"`where` must be an SQL condition, not {where!r}")
-    given = bound_statement(where or "1", params).params
+    given = bind_statement(where or "1", params).params
     count, names = 0, set()
     for _, marker, _ in tokens_of_kinds(where or "", TokenKind.PARAMETER):
         if marker[1:].isdigit() and marker[0] == "?":
@@ -117,7 +117,7 @@ def _bind_filter_parameters(where: str | None, params: Parameters) -> tuple[Valu
     return given
 
 
-def query_vector_bytes(vector: Any) -> bytes:
+def encode_query_vector(vector: Any) -> bytes:
     """Encode a query vector as packed float32 values. A `bytes` argument is assumed to be packed already."""
     import numpy as np  # noqa: PLC0415 - programs without vectors do not pay for the import
 
@@ -138,7 +138,7 @@ def query_vector_bytes(vector: Any) -> bytes:
     return array.astype(np.float32).tobytes()
 
 
-def check_names(table: object, column: object) -> None:
+def check_table_and_column_names(table: object, column: object) -> None:
     """Raise `ParameterError` unless the table and the column are given as non-empty strings."""
     if not all(isinstance(one, str) and one for one in (table, column)):
         raise ParameterError(
@@ -159,7 +159,7 @@ def translating_search_errors(table: str, column: str, vector: object) -> Genera
         yield
     except StatementError as error:
         if error.message.endswith("_distance: bad arguments"):
-            dimensions = len(query_vector_bytes(vector)) // ELEMENT_BYTES
+            dimensions = len(encode_query_vector(vector)) // VECTOR_ELEMENT_BYTES
             raise ParameterError(
                 f"the query has {dimensions} dimensions, but a value in {table}.{column} is not a blob of "
                 f"{dimensions} float32 values",

@@ -18,11 +18,11 @@ from raylite.actors.features.vectors import vec1
 from raylite.actors.sqlite.errors import translate_error
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed
-from raylite.policies.features.vectors import MIN_OVERSAMPLING, TUNED_NEIGHBOUR_COUNT, IndexRequest
+from raylite.policies.features.vectors import MIN_OVERSAMPLING, TUNED_NEIGHBOUR_COUNT, VectorIndexRequest
 
 _TARGET_RECALL: Final = 0.98
 """The recall that training aims for on the sample. It leaves a margin for the error of the estimate."""
-_QUANTIZER_RECALL: Final = 0.992
+_QUANTIZER_TARGET_RECALL: Final = 0.992
 """The target recall when all buckets of the index are scanned, so that only quantization loses neighbours.
 
 The rest of the loss that `_TARGET_RECALL` permits comes from scanning fewer buckets.
@@ -37,13 +37,13 @@ _MAX_THREADS: Final = 8
 
 def check_vec1_available() -> None:
     """Raise `NotAllowed` if this installation of APSW lacks the vec1 extension."""
-    if vec1.PATH is None:
+    if vec1.EXTENSION_PATH is None:
         raise NotAllowed("creating a vector index without vec1", "Install a wheel of APSW from PyPI.")
 
 
 def train(
-    request: IndexRequest, sample: NDArray[np.float32], rows: int, check: Callable[[], None]
-) -> IndexRequest:
+    request: VectorIndexRequest, sample: NDArray[np.float32], rows: int, check: Callable[[], None]
+) -> VectorIndexRequest:
     """Train a vec1 model on a sample, and return the request with the model and tuned search settings. Blocks.
 
     Args:
@@ -54,7 +54,9 @@ def train(
     """
     held_out = min(_MAX_HELD_OUT_QUERIES, len(sample) // 8)
     queries, vectors = sample[:held_out], sample[held_out:]
-    buckets = min(round(1.6 * math.sqrt(rows)), len(vectors) // _MIN_ROWS_PER_BUCKET, limits.VECTOR_BUCKETS)
+    buckets = min(
+        round(1.6 * math.sqrt(rows)), len(vectors) // _MIN_ROWS_PER_BUCKET, limits.MAX_VECTOR_INDEX_BUCKETS
+    )
     options = {
         "distance": "cos" if request.metric == "cosine" else "l2",
         "nbucket": buckets,
@@ -66,7 +68,7 @@ def train(
     }
     try:
         with closing(apsw.Connection(":memory:")) as connection:
-            vec1.load(connection)
+            vec1.load_extension(connection)
             connection.create_scalar_function("progress", lambda *_: check())
             connection.execute("CREATE VIRTUAL TABLE sample USING vec1(vector)")
             with connection:
@@ -77,16 +79,17 @@ def train(
             connection.execute("INSERT INTO sample (cmd, arg) VALUES ('rebuild', ?)", (model,))
             # The ten nearest rows of the table are as far away as fewer rows of the sample.
             k = max(1, round(TUNED_NEIGHBOUR_COUNT * len(sample) / rows))
-            trial = _RecallTrial(
+            trial = _RecallEvaluator(
                 connection, queries, _exact_neighbours(queries, vectors, k, request.metric), k, check
             )
-            oversampling = _smallest_sufficient(
-                _OVERSAMPLING_CHOICES, lambda one: trial.recall(buckets, one) >= _QUANTIZER_RECALL
+            oversampling = _smallest_sufficient_choice(
+                _OVERSAMPLING_CHOICES,
+                lambda one: trial.measure_recall(buckets, one) >= _QUANTIZER_TARGET_RECALL,
             )
-            probes = _smallest_sufficient(
-                range(1, buckets + 1), lambda one: trial.recall(one, oversampling) >= _TARGET_RECALL
+            probes = _smallest_sufficient_choice(
+                range(1, buckets + 1), lambda one: trial.measure_recall(one, oversampling) >= _TARGET_RECALL
             )
-            recall = round(trial.recall(probes, oversampling), 3)
+            recall = round(trial.measure_recall(probes, oversampling), 3)
     except (apsw.Error, MemoryError) as error:
         check()
         raise translate_error(error, "the training sample") from error
@@ -98,13 +101,13 @@ def train(
 def _compressed_vector_bytes(dimensions: int) -> int:
     """Return the size of a compressed vector. Every byte must encode at least one element."""
     codes = range(
-        max(limits.VECTOR_TRAINED_DIMENSIONS, min(dimensions // _DIMENSIONS_PER_CODE_BYTE, 256)),
+        max(limits.MIN_VECTOR_DIMENSIONS_FOR_TRAINING, min(dimensions // _DIMENSIONS_PER_CODE_BYTE, 256)),
         dimensions + 1,
     )
     return next(one for one in codes if (one - 1) * -(-dimensions // one) < dimensions)
 
 
-def _smallest_sufficient(choices: Sequence[int], suffices: Callable[[int], bool]) -> int:
+def _smallest_sufficient_choice(choices: Sequence[int], suffices: Callable[[int], bool]) -> int:
     """Binary-search `choices` for the smallest one for which `suffices` is true. Default to the largest."""
     return choices[bisect_left(choices, True, hi=len(choices) - 1, key=suffices)]
 
@@ -130,7 +133,7 @@ def _exact_neighbours(
     return found
 
 
-class _RecallTrial:
+class _RecallEvaluator:
     """Measures the recall of search settings by running held-out queries on an index of the training sample."""
 
     def __init__(
@@ -141,17 +144,17 @@ class _RecallTrial:
         k: int,
         check: Callable[[], None],
     ) -> None:
-        self._connection, self._k, self._check = connection, k, check
+        self._connection, self._k, self._raise_if_stopped = connection, k, check
         self._queries_with_neighbours = [
             (query.tobytes(), rowids) for query, rowids in zip(queries, nearest, strict=True)
         ]
 
-    def recall(self, probes: int, oversampling: int) -> float:
+    def measure_recall(self, probes: int, oversampling: int) -> float:
         """Return the fraction of the true nearest neighbours that the index finds with these search settings.
 
         All candidates count, because reranking them loses no true neighbour.
         """
-        self._check()
+        self._raise_if_stopped()
         settings, found = f"{{k:{oversampling * self._k},nprobe:{probes}}}", 0
         for query, nearest in self._queries_with_neighbours:
             candidates = self._connection.execute(

@@ -19,9 +19,9 @@ from raylite.router.gateway import gateway
 def url(gateways: Gateways) -> Iterator[str]:
     """Of a database, without a token."""
     listen = Listen("127.0.0.1", free_port(), "apac", insecure=True)
-    (base,) = background.run(gateway.serve(listen))
+    (base,) = background.run(gateway.ensure_gateways_running(listen))
     yield f"{base}/d1/{gateways.database}"
-    background.run(gateway.stop(listen.port))
+    background.run(gateway.stop_gateways(listen.port))
 
 
 def test_miniflare(url: str) -> None:

@@ -14,8 +14,8 @@ import uvicorn
 from tests.services.d1_client import Client
 from tests.services.local_system import LocalSystem
 
-from raylite.router.http.gate import Gate
-from raylite.router.http.ports import AnyoneMay
+from raylite.router.http.gate import AdmissionMiddleware
+from raylite.router.http.ports import AllowAllAuthorizer
 
 START_SECONDS = 60.0
 
@@ -37,12 +37,12 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 async def _serve(directory: Path, started: Future[tuple[uvicorn.Server, str]]) -> None:
     system = LocalSystem(directory)
     await system.start()
-    client = Client(system, AnyoneMay())
+    client = Client(system, AllowAllAuthorizer())
     try:
         system.start_primary()
         await client.begin()
         bound = socket.create_server(("127.0.0.1", 0))
-        gate = Gate(client.application)
+        gate = AdmissionMiddleware(client.application)
         configuration = uvicorn.Config(gate, lifespan="off", log_config=None, timeout_graceful_shutdown=5)
         configuration.load()
         server = uvicorn.Server(configuration)

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raylite.router.http.application import application
-from raylite.router.http.ports import AnyoneMay
+from raylite.router.http.ports import AllowAllAuthorizer
 
 EXAMPLES = int(os.environ.get("RAYLITE_OPENAPI", "50"))
 NEVER = {424, *range(500, 600)}
@@ -36,7 +36,7 @@ schemathesis: Any = importlib.import_module("schemathesis")
 
 def document() -> dict[str, Any]:
     nobody: Any = None
-    return application(nobody, AnyoneMay(), nobody, Path("unused")).openapi()
+    return application(nobody, AllowAllAuthorizer(), nobody, Path("unused")).openapi()
 
 
 NO_BODY: Any = importlib.import_module("schemathesis.core").NOT_SET

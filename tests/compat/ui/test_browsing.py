@@ -14,7 +14,7 @@ import uvicorn
 from playwright.sync_api import expect
 
 import raylite
-from raylite.actors.ports.listing import fetch_page
+from raylite.actors.ports.listing import fetch_database_page
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.serving import application
@@ -50,7 +50,7 @@ def address():
         monitor = SystemMonitor(
             lambda _: SystemStatus(deepcopy(shop.info().actors), (), 0),
             lambda pattern, limit, after: background.run(
-                fetch_page(process.peers.call, pattern, after=after, limit=limit)
+                fetch_database_page(process.peers.call, pattern, after=after, limit=limit)
             ),
         )
         server = uvicorn.Server(uvicorn.Config(application(monitor, "key"), log_level="warning"))

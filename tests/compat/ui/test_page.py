@@ -23,7 +23,7 @@ from rich.text import Text
 from tests.compat.ui.browser import launched
 
 import raylite
-from raylite.router.cli.dataset import INSERT_CITY, INSERT_COUNTRY, SCHEMA, cities, countries
+from raylite.router.cli.dataset import DEMO_SCHEMA_SQL, INSERT_CITY, INSERT_COUNTRY, cities, countries
 
 PICTURES = Path(__file__).parents[3] / "docs" / "pictures"
 SHANGHAI = 1796236
@@ -40,7 +40,9 @@ def address(folder: Path) -> Iterator[str]:
     """Of a page over a system with a database that is in use everywhere."""
     raylite.init(data_dir=folder, regions="enam,weur,apac")
     world = raylite.connect("world", create=True)
-    world.exec(f"{SCHEMA}; CREATE TABLE notes (text, data); INSERT INTO notes VALUES ('as it was', x'01')")
+    world.exec(
+        f"{DEMO_SCHEMA_SQL}; CREATE TABLE notes (text, data); INSERT INTO notes VALUES ('as it was', x'01')"
+    )
     world.prepare(INSERT_COUNTRY).run_many(countries())
     world.prepare(INSERT_CITY).run_many(cities())
     ended = threading.Event()

@@ -36,7 +36,9 @@ def test_replica_that_starts_on_demand_is_no_problem(monkeypatch):
     lookup = Registry.lookup
 
     async def with_replica(self, name):
-        return msgspec.structs.replace(await lookup(self, name), replicas=("apac",), on_demand=("apac",))
+        return msgspec.structs.replace(
+            await lookup(self, name), replica_regions=("apac",), on_demand_regions=("apac",)
+        )
 
     monkeypatch.setattr(Registry, "lookup", with_replica)
     text = cli("info", "shop").stdout
@@ -48,7 +50,7 @@ def test_status_of_one_database_fails_if_an_actor_is_missing(monkeypatch):
     lookup = Registry.lookup
 
     async def with_replica(self, name):
-        return msgspec.structs.replace(await lookup(self, name), replicas=("apac",))
+        return msgspec.structs.replace(await lookup(self, name), replica_regions=("apac",))
 
     monkeypatch.setattr(Registry, "lookup", with_replica)
     assert "replica:shop:apac does not respond" in cli("status", "shop", status=1).stdout

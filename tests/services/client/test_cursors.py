@@ -21,7 +21,7 @@ from tests.services.python_system import PythonSystem, python_system
 
 from raylite import dbapi
 from raylite.actors.primary.primary import Primary
-from raylite.actors.scheduler.cursors import Cursors
+from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
@@ -68,14 +68,14 @@ def service(served: PythonSystem, actor: str = PRIMARY) -> Any:
     return served.system.surroundings.services[actor]
 
 
-def cursors(served: PythonSystem, actor: str = PRIMARY) -> Cursors:
-    found: Cursors = service(served, actor)._cursors
+def cursors(served: PythonSystem, actor: str = PRIMARY) -> CursorManager:
+    found: CursorManager = service(served, actor)._cursors
     return found
 
 
 def is_released(served: PythonSystem, actor: str = PRIMARY) -> bool:
     held = cursors(served, actor)
-    return not (held.any_open() or held.running or [*held.folder.glob("cursor-*")])
+    return not (held.has_open_cursors() or held.running_queries or [*held.spool_folder.glob("cursor-*")])
 
 
 def eventually(condition: Callable[[], object]) -> None:
@@ -122,7 +122,7 @@ def test_result_of_one_batch_needs_no_cursor(served: PythonSystem, database: Dat
     assert [*database.prepare(f"{ALL} LIMIT {BATCH_ROWS}").stream()] == [EXPECTED[:BATCH_ROWS]]
     assert [*database.prepare(f"{ALL} LIMIT 0").stream()] == []
     assert not requests
-    assert not cursors(served).any_open()
+    assert not cursors(served).has_open_cursors()
 
 
 def test_batches_are_limited_by_bytes(database: Database) -> None:
@@ -168,26 +168,28 @@ def test_rows_arrive_while_the_statement_runs_and_close_stops_it(
 ) -> None:
     with database.prepare(STALLING).stream() as stream:
         assert next(stream) + next(stream) == EXPECTED[:20]
-        assert [query.statements[0].sql for query, _ in service(served).under_way()].count(STALLING) >= 1
+        assert [query.statements[0].sql for query, _ in service(served).queries_in_progress()].count(
+            STALLING
+        ) >= 1
     eventually(partial(is_released, served))
 
 
 def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
     cursor = connection.execute(STALLING)
-    cursor._later._seconds = 0.05  # type: ignore[union-attr]
+    cursor._remaining_batches._batch_timeout_seconds = 0.05  # type: ignore[union-attr]
     with pytest.raises(dbapi.DataError, match="next rows"):
         cursor.fetchall()
 
 
 def test_unread_cursor_holds_no_snapshot_and_no_connection(served: PythonSystem, database: Database) -> None:
     streams = [database.prepare(ALL).stream() for _ in range(2 * limits.READ_CONNECTIONS)]
-    eventually(lambda: not service(served)._dispatcher.reads.pins_wal)
+    eventually(lambda: not service(served)._dispatcher.read_pool.pins_wal)
     database.exec("DELETE FROM t")
 
     async def checkpoint() -> int:
         primary = service(served)
         size: int = await primary._dispatcher.writer.run_maintenance(
-            partial(primary._file.checkpoint, primary.position)
+            partial(primary._primary_file.checkpoint, primary.position)
         )
         return size
 
@@ -208,11 +210,11 @@ def test_late_error_is_raised_by_every_later_fetch(database: Database, constrain
 def test_open_cursor_prevents_hibernation_and_moves(served: PythonSystem, database: Database) -> None:
     primary: Primary = service(served)
     with database.prepare(ALL).stream() as stream:
-        eventually(lambda: not cursors(served).running and sent(served, FetchCursor))
-        assert primary.idleness.seconds == 0
+        eventually(lambda: not cursors(served).running_queries and sent(served, FetchCursor))
+        assert primary.idleness.idle_seconds == 0
         assert not served.run(partial(primary.drain, 5.0))
         assert [*stream.rows()] == EXPECTED
-    eventually(lambda: primary.idleness.seconds > 0)
+    eventually(lambda: primary.idleness.idle_seconds > 0)
 
 
 def test_forgotten_cursor_is_closed(served: PythonSystem, connection: dbapi.Connection) -> None:
@@ -233,7 +235,7 @@ def test_cursor_of_a_dead_client_expires(
     eventually(partial(is_released, served))
 
     async def fetch() -> object:
-        return await served.drivers[-1].request(PRIMARY, FetchCursor(cursor, 0), 30)
+        return await served.drivers[-1].send_transfer_request(PRIMARY, FetchCursor(cursor, 0), 30)
 
     with pytest.raises(CursorLost, match="expired"):
         served.run(fetch)
@@ -255,16 +257,16 @@ def test_client_renews_a_cursor_until_the_program_stops_reading(
 def test_lost_response_loses_no_rows(
     served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    driver, request, lost = served.drivers[-1], served.drivers[-1].request, set[int]()
+    driver, request, lost = served.drivers[-1], served.drivers[-1].send_transfer_request, set[int]()
 
     async def lose_each_once(actor: str, message: Any, seconds: float) -> Payload | None:
-        is_new = isinstance(message, FetchCursor) and message.batch not in lost
+        is_new = isinstance(message, FetchCursor) and message.batch_number not in lost
         driver.lost = {FetchCursor} if is_new else set()
-        lost.add(getattr(message, "batch", -1))
+        lost.add(getattr(message, "batch_number", -1))
         return await request(actor, message, seconds)
 
-    monkeypatch.setattr(driver, "request", lose_each_once)
-    monkeypatch.setattr(limits, "RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(driver, "send_transfer_request", lose_each_once)
+    monkeypatch.setattr(limits, "RETRY_DELAY_SECONDS", 0.001)
     assert [*database.prepare(ALL).stream().rows()] == EXPECTED
 
 
@@ -365,7 +367,7 @@ def test_async_sqlalchemy_never_waits_on_its_loop(database: Database) -> None:
 def test_later_batches_are_counted(served: PythonSystem, database: Database) -> None:
     sql = "SELECT i AS counted FROM t"
     [*database.prepare(sql).stream()]
-    tally = service(served).responder.statement_totals[sql]
+    tally = service(served).query_responder.statement_totals[sql]
     assert (tally.runs, tally.returned) == (1, ROWS)
     assert tally.rows_read >= ROWS
 
@@ -379,13 +381,13 @@ def test_restart_raises_instead_of_ending_the_result(
 
         def read_from_replica() -> dbapi.Cursor | None:
             cursor = connection.execute(STALLING)
-            return cursor if cursors(served, REPLICA).any_open() else None
+            return cursor if cursors(served, REPLICA).has_open_cursors() else None
 
         while (cursor := read_from_replica()) is None:
             pass
         stopped = cursors(served, REPLICA)
         served.run(partial(served.system.end, REPLICA))
-        assert not [*stopped.folder.glob("cursor-*")]
+        assert not [*stopped.spool_folder.glob("cursor-*")]
         for _ in range(2):
             with pytest.raises(dbapi.OperationalError, match="only a part of the result") as raised:
                 cursor.fetchall()

@@ -53,7 +53,7 @@ def run(database, served, tmp_path):
                 connection.execute(sql)
 
     async def migrate():
-        await migrations.apply(served.drivers[-1].database(), migrations.files(tmp_path)[-1])
+        await migrations.apply(served.drivers[-1].database(), migrations.list_migration_files(tmp_path)[-1])
 
     return run
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 import raylite
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.policies.query import Mode, Statement
 
 NOW = 496.1
@@ -16,7 +16,7 @@ LONGEST = 3600.0
 def test_remaining_time_of_a_transfer_is_at_most_its_timeout():
     assert (NOW + LONGEST) - NOW > LONGEST
     with patch.object(asyncio, "get_running_loop", return_value=Mock(time=lambda: NOW)):
-        assert Stop(LONGEST).seconds_left == LONGEST
+        assert CancellationToken(LONGEST).seconds_left == LONGEST
 
 
 @pytest.fixture(scope="module")

@@ -30,14 +30,14 @@ def shop():
 @pytest.fixture
 def sent(monkeypatch):
     """The queries that handles start. No read takes the direct path."""
-    queries, begin = [], HandleRouter.begin
+    queries, begin = [], HandleRouter.start_query
 
     def record(self, query, permit=None):
         queries.append(query)
         return begin(self, query, permit)
 
-    monkeypatch.setattr(HandleRouter, "begin", record)
-    monkeypatch.setattr(HandleRouter, "read", lambda *_, **__: None)
+    monkeypatch.setattr(HandleRouter, "start_query", record)
+    monkeypatch.setattr(HandleRouter, "try_read_on_calling_thread", lambda *_, **__: None)
     return queries
 
 
@@ -75,7 +75,9 @@ def test_copy_resolves_an_in_doubt_write_before_it_reads(shop, sent):
     session = shop.with_session()
     session.execute("SELECT 1")
     lost = Query("", Mode.RUN, (Statement("INSERT INTO t VALUES ('private')"),), "", 1.0)
-    session._inner.asker.add_in_doubt(msgspec.structs.replace(lost, key=b"k" * 16, since=session.bookmark))
+    session._inner.asker.record_in_doubt_write(
+        msgspec.structs.replace(lost, key=b"k" * 16, since=session.bookmark)
+    )
     sent.clear()
     copied(session).execute("SELECT 1")
     assert [(query.mode, query.key) for query in sent] == [(Mode.SETTLE, b"k" * 16), (Mode.RUN, b"")]
@@ -106,7 +108,7 @@ def test_unpickling_does_not_connect(shop, monkeypatch):
     """Ray holds a lock while it unpickles, and a call to an actor would wait for that lock forever."""
     data = pickle.dumps((shop, shop.with_session()))
     monkeypatch.setattr(background, "run", pytest.fail)
-    monkeypatch.setattr(handle_router, "runtime_of", pytest.fail)
+    monkeypatch.setattr(handle_router, "runtime_for_system", pytest.fail)
     database, session = copied(pickle.loads(data))
     assert repr(database) == "<database shop from local>"
     assert repr(session) == "<session on shop from local>"
@@ -127,7 +129,7 @@ def test_pickle_holds_no_secret(shop):
     session = shop.with_session()
     session.execute("SELECT 1")
     data = cloudpickle.dumps((shop, session, session.prepare("SELECT 1"), shop.at(session.bookmark)))
-    record = process.local.system._directory.ensure_record()
+    record = process.local.system._data_directory.ensure_system_record()
     assert record.system_id.encode() in data
     assert api.settings().key not in data
     assert record.secret.encode() not in data
@@ -194,4 +196,4 @@ def test_asyncio_run_closes_its_connections_after_the_cleanup_of_tasks(shop):
     asyncio.run(main())
     assert cleaned_up == [(1,)]
     assert [one.is_open for one in connections] == [False]
-    assert list(process.runtimes) == [background.running]
+    assert list(process.runtimes_by_event_loop) == [background.loop_if_started]

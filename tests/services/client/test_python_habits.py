@@ -71,7 +71,7 @@ def test_traceback_of_an_sql_error_omits_the_event_loop(shop):
 
 
 def test_databases_are_listed_across_pages_and_deleted(shop, monkeypatch):
-    monkeypatch.setattr(catalogue, "PAGE_DATABASES", 1)
+    monkeypatch.setattr(catalogue, "DATABASES_PER_PAGE", 1)
     raylite.connect("other", create=True)
     assert raylite.list_databases() == ["other", "shop"]
     assert (raylite.list_databases("s*"), raylite.list_databases("")) == (["shop"], [])

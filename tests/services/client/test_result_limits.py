@@ -18,7 +18,7 @@ from raylite.policies import limits
 from raylite.policies.config import RANGES
 from raylite.router.cli.shell.completion import ShellCompleter
 from raylite.router.cli.ui import table_sql
-from raylite.router.ray_data.staging import Staging
+from raylite.router.ray_data.staging import StagingTable
 
 LOWEST = {name: RANGES[name].minimum for name in ("result_rows", "result_bytes")}
 LONG = "x" * 5000
@@ -86,8 +86,8 @@ def test_load_and_export_of_a_table(db, tmp_path):
 
 
 def test_staging_of_datasets_beside_each_other(db):
-    stagings = [Staging(db, "wide") for _ in range(3)]
-    assert [one.name for one in stagings[-1].target.columns.values()] == COLUMNS
+    stagings = [StagingTable(db, "wide") for _ in range(3)]
+    assert [one.name for one in stagings[-1].target_table.columns.values()] == COLUMNS
 
 
 @pytest.mark.parametrize("name", ["dump.sql", "copy.sqlite"])
@@ -119,7 +119,7 @@ def test_list_of_databases(db):
 
 def test_host_has_memory_for_a_batch_that_ends_with_the_largest_row():
     stopped = []
-    deadline = SimpleNamespace(error=None, is_running=True, interrupt=stopped.append)
+    deadline = SimpleNamespace(stop_error=None, is_running=True, interrupt=stopped.append)
     results = SimpleNamespace(rows=2, bytes=limits.CURSOR_BATCH_BYTES + limits.ROW_BYTES)
     with (
         closing(SharedMemoryBudget(raylite.Config(**LOWEST))) as memory,

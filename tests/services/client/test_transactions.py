@@ -27,7 +27,7 @@ from raylite.policies.errors import (
     StatementError,
     TransactionLost,
 )
-from raylite.policies.query import KEY_BYTES, Answer, Mode, Query, Statement
+from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Mode, Query, Statement
 from raylite.router.client.sync import Database, Transaction
 from raylite.router.query.router import Router
 
@@ -169,13 +169,13 @@ def test_run_transaction_does_not_repeat_a_function_that_has_committed(shop: Dat
 
 
 def test_empty_transaction_sends_no_request(shop: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    sent, begin = list[Mode](), Router.begin
+    sent, begin = list[Mode](), Router.start_query
 
     def recorded(router: Router, query: Query, *options: Any) -> Any:
         sent.append(query.mode)
         return begin(router, query, *options)
 
-    monkeypatch.setattr(Router, "begin", recorded)
+    monkeypatch.setattr(Router, "start_query", recorded)
     with shop.transaction():
         pass
     with shop.transaction() as tx:
@@ -252,7 +252,7 @@ def test_a_caller_that_is_cancelled_holds_up_nobody(shop: Database, served: Pyth
 
 def test_what_comes_twice_runs_once(shop: Database, served: PythonSystem) -> None:
     """A statement that was on its way for long, also longer than a ROLLBACK, and a COMMIT that was sent again."""
-    system, key = served.system, b"k" * KEY_BYTES
+    system, key = served.system, b"k" * IDEMPOTENCY_KEY_BYTES
 
     async def send(
         step: int, sql: str, mode: Mode = Mode.RUN, *, repeated: bool = False, name: bytes = b"n" * 16
@@ -308,7 +308,7 @@ def test_a_first_statement_that_is_too_large_to_be_sent_begins_nothing(
 ) -> None:
     with shop.transaction() as tx:
         with monkeypatch.context() as small:
-            small.setattr(limits, "FRAME_BYTES", 1000)
+            small.setattr(limits, "MAX_FRAME_BYTES", 1000)
             with pytest.raises(LimitExceeded):
                 tx.prepare("SELECT ?").bind("x" * 1000).all()
         assert take(tx) == 1

@@ -25,7 +25,7 @@ from raylite.actors.replica.replica import Replica
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.files import RealFileSystem
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import (
     BookmarkError,
     NoQuorum,
@@ -38,7 +38,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.limits import COLD_WAITING_BYTES
 from raylite.policies.query import Mode, Query, Statement
-from raylite.policies.status import ActorStatus, FileCheck
+from raylite.policies.status import ActorStatus, DatabaseFileCheck
 
 
 class ColdSystem(LocalSystem):
@@ -52,7 +52,9 @@ class ColdSystem(LocalSystem):
         self.settings = msgspec.structs.replace(self.settings, cold=self.address or str(self.cold))
 
     def claim(self) -> None:
-        marker.claim(open_store(self.settings.cold), OwnerMarker(self.settings.system_id, self.database_id))
+        marker.claim_store(
+            open_store(self.settings.cold), OwnerMarker(self.settings.system_id, self.database_id)
+        )
 
     def archive(self) -> Archive:
         return Archive(open_store(self.settings.cold), self.database_id)
@@ -61,7 +63,7 @@ class ColdSystem(LocalSystem):
         """What a query finds in the database that cold storage alone gives."""
         path = self.directory / "restored"
         restore(self.archive(), Bookmark.parse(bookmark), RealFileSystem(), path)
-        with closing(Engine.past_state_reader(path)) as engine:
+        with closing(Engine.open_immutable_reader(path)) as engine:
             ran = engine.execute(Query("", Mode.RUN, (Statement(sql),), "", 10.0), 10.0)
             assert ran.error is None
             return [row[0] for row in ran.results[0].rows]
@@ -165,7 +167,11 @@ def test_what_cold_storage_loses_meanwhile_is_made_good(
         async def is_whole() -> bool:
             await archiving_of(primary).flush(Bookmark.parse(last))
             held = await asyncio.to_thread(system.archive().inspect)
-            return held is not None and not held.gap and str(held.newest.bookmark) == last
+            return (
+                held is not None
+                and not held.first_segment_after_gap
+                and str(held.newest_restore_point.bookmark) == last
+            )
 
         await until(is_whole)
         assert await asyncio.to_thread(system.rows, last, "SELECT n FROM t") == [1, 2, 3]
@@ -178,7 +184,7 @@ def test_without_the_stores_marker_nothing_is_uploaded_and_writes_go_on(tmp_path
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         await says(primary, "marker file that identifies raylite's cold storage was not found")
         await system.query("primary:shop", "INSERT INTO t VALUES (1)")
-        assert not system.archive().snapshots()
+        assert not system.archive().list_snapshots()
         system.claim()
         answer = await system.query("primary:shop", "INSERT INTO t VALUES (2)")
         await archiving_of(primary).flush(Bookmark.parse(answer.bookmark))
@@ -222,11 +228,11 @@ def test_writes_are_refused_once_too_much_waits(tmp_path: Path) -> None:
         assert primary.replicator.core.leader is not None
         away = system.cold.rename(tmp_path / "away")
         await system.query("primary:shop", "INSERT INTO t VALUES (1)")
-        primary.replicator.core.leader.window.added += COLD_WAITING_BYTES + 1
-        archiving.committed()
+        primary.replicator.core.leader.chunk_window.total_added_bytes += COLD_WAITING_BYTES + 1
+        archiving.on_committed()
 
         async def is_refused() -> bool:
-            return archiving.refusal is not None
+            return archiving.write_rejection_error is not None
 
         await until(is_refused)
         with pytest.raises(Overloaded, match="cold storage"):
@@ -252,7 +258,7 @@ def test_what_a_follower_holds_and_nobody_has_committed_is_not_uploaded(tmp_path
         replicator = primary.replicator
         assert replicator is not None
         log = CommittedLog(replicator)
-        start = origin(system.database_id)
+        start = initial_bookmark(system.database_id)
         committed = await log.read(start, 1 << 20)
         assert parse_chunks_metadata(start, committed)[-1].position == Bookmark.parse(first.bookmark)
         for index in (2, 3, 4):
@@ -261,7 +267,7 @@ def test_what_a_follower_holds_and_nobody_has_committed_is_not_uploaded(tmp_path
             await system.query("primary:shop", "INSERT INTO t VALUES (1)", seconds=1.5)
 
         async def two_hold_more() -> bool:
-            found = await replicator.read(Bookmark.parse(first.bookmark))
+            found = await replicator.read_log(Bookmark.parse(first.bookmark))
             return isinstance(found, m.Chunks) and bool(found.chunks)
 
         await until(two_hold_more)
@@ -276,12 +282,12 @@ def test_times_lead_to_bookmarks(tmp_path: Path) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         answer = await system.query("primary:shop", "INSERT INTO t VALUES (1)")
         archiving = archiving_of(primary)
-        span = await archiving.span()
+        span = await archiving.restorable_range()
         assert span.newest == answer.bookmark
-        assert await archiving.moment(span.newest_us + 10**9) == span.newest
-        assert span.oldest <= await archiving.moment(span.newest_us - 1) < span.newest
+        assert await archiving.bookmark_at_time(span.newest_us + 10**9) == span.newest
+        assert span.oldest <= await archiving.bookmark_at_time(span.newest_us - 1) < span.newest
         with pytest.raises(ParameterError, match="before the earliest restore point"):
-            await archiving.moment(1)
+            await archiving.bookmark_at_time(1)
 
     run(tmp_path, case)
 
@@ -306,7 +312,7 @@ def test_the_past_is_read_as_it_was_and_cannot_be_written(tmp_path: Path) -> Non
         for foreign in (
             Bookmark(here.epoch, here.sequence, here.history, bytes(12)),
             Bookmark(here.epoch, here.sequence + 100, here.history, here.digest),
-            origin("another"),
+            initial_bookmark("another"),
         ):
             with pytest.raises(BookmarkError):
                 await system.query("primary:shop", "SELECT 1", at=str(foreign))
@@ -340,7 +346,7 @@ def test_a_restore_is_a_write_that_replicas_and_sessions_follow_and_that_can_be_
             "WITH n(i) AS (SELECT 2 UNION ALL SELECT i + 1 FROM n WHERE i <= 3000) "
             "INSERT INTO t SELECT i, randomblob(5000) FROM n",
         )
-        restored = await primary.past.restore(early.bookmark)
+        restored = await primary.time_travel.restore(early.bookmark)
         assert restored.undo == late.bookmark < restored.bookmark
         for actor in ("primary:shop", "replica:shop:weur"):
 
@@ -356,7 +362,7 @@ def test_a_restore_is_a_write_that_replicas_and_sessions_follow_and_that_can_be_
             "replica:shop:weur", "INSERT INTO t VALUES (2, NULL)", bookmark=late.bookmark
         )
         assert again.bookmark > restored.bookmark
-        undone = await primary.past.restore(restored.undo)
+        undone = await primary.time_travel.restore(restored.undo)
         for actor in ("primary:shop", "replica:shop:weur"):
             answer = await system.query(actor, "SELECT count(*), max(n) FROM t", bookmark=undone.bookmark)
             assert answer.results[0].rows == [(3001, 3001)]
@@ -367,13 +373,13 @@ def test_a_restore_is_a_write_that_replicas_and_sessions_follow_and_that_can_be_
             checks[:] = [await one.check() for one in copies]
             return len({one.bookmark for one in checks}) == 1
 
-        checks = list[FileCheck]()
+        checks = list[DatabaseFileCheck]()
         await until(at_one_bookmark)  # the replica may have passed its queries on to the primary
         assert len({one.digest for one in checks}) == 1
         assert not any(one.problems for one in checks)
-        for wrong in (str(origin("another")), "no bookmark"):
+        for wrong in (str(initial_bookmark("another")), "no bookmark"):
             with pytest.raises(BookmarkError):
-                await primary.past.restore(wrong)
+                await primary.time_travel.restore(wrong)
 
     run(tmp_path, case)
 
@@ -402,6 +408,6 @@ def test_request_to_a_stopped_archiver_raises_unreachable(tmp_path):
         await primary.flush()
         await primary.stop()
         with pytest.raises(Unreachable, match="the primary stopped before it could send"):
-            await primary.archive_manager.span()
+            await primary.archive_manager.restorable_range()
 
     run(tmp_path, case)

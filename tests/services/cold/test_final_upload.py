@@ -35,8 +35,10 @@ def upload(path, before=None, *, closing=False):
             await before(*(arguments[:2] if method == "call_guest" else (actor, method)))
         return await process.peers.call(actor, method, *arguments, **options)
 
-    registry_id = DataDirectory(path).read_contents().record.registry_id
-    return background.run(final_upload.upload(call, registry_id, ["primary:a", "primary:b"], closing=closing))
+    registry_id = DataDirectory(path).read_contents().system_record.registry_id
+    return background.run(
+        final_upload.upload_awake_databases(call, registry_id, ["primary:a", "primary:b"], closing=closing)
+    )
 
 
 def test_upload_covers_the_catalogue_and_every_database(tmp_path):
@@ -79,7 +81,7 @@ def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, 
         if call == broken:
             raise Unreachable("the store", "it is down")
 
-    monkeypatch.setattr(final_upload, "UPLOAD_SECONDS", 1.0)
+    monkeypatch.setattr(final_upload, "FIRST_UPLOAD_TIMEOUT_SECONDS", 1.0)
     report = upload(tmp_path, fail, closing=True)
     assert report.outcome is UploadOutcome.FAILED
     assert f"{broken[0]} (the store: it is down)" in str(report)
@@ -87,9 +89,11 @@ def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, 
 
 
 def test_shutdown_completes_and_warns_when_the_upload_times_out(monkeypatch):
-    monkeypatch.setattr(final_upload, "TOTAL_SECONDS", 0.0)
-    embedded = SimpleNamespace(_node=ClusterFile("nowhere", "", ()), is_connected=True)
-    monkeypatch.setattr(process.backend, "flush", lambda: RayConnection.flush(embedded))
+    monkeypatch.setattr(final_upload, "TOTAL_TIMEOUT_SECONDS", 0.0)
+    embedded = SimpleNamespace(_embedded_node_cluster_file=ClusterFile("nowhere", "", ()), is_connected=True)
+    monkeypatch.setattr(
+        process.backend, "flush_to_cold_storage", lambda: RayConnection.flush_to_cold_storage(embedded)
+    )
     with pytest.warns(RuntimeWarning, match=r"did not respond.*still in the followers' journals"):
         raylite.shutdown()
     assert process.settings is None

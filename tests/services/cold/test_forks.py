@@ -21,7 +21,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.followers.bootstrap import initial_log_base
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import RealFileSystem
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import DatabaseEntry, Fork
@@ -47,7 +47,7 @@ async def forked(
     system: ColdSystem, parent: Primary, bookmark: str, fork_id: str = COPY, name: str = "copy"
 ) -> Primary:
     """The primary of a fork."""
-    return await start(system, await parent.past.fork(fork_id, bookmark), fork_id, name)
+    return await start(system, await parent.time_travel.fork(fork_id, bookmark), fork_id, name)
 
 
 async def start(system: ColdSystem, fork: Fork, fork_id: str = COPY, name: str = "copy") -> Primary:
@@ -109,7 +109,7 @@ def test_a_clone_for_a_fork_is_byte_for_byte_what_cold_storage_gives(
                 await checkpoint(system, primary, monkeypatch)
             else:
                 await system.query("primary:shop", step)
-        fork = await primary.past.fork(COPY, "")
+        fork = await primary.time_travel.fork(COPY, "")
         base = fork_start_position(COPY, Bookmark.parse(fork.bookmark))
         archive = Archive(open_store(system.settings.cold), COPY)
         restore(archive, base, RealFileSystem(), tmp_path / "restored")
@@ -134,13 +134,13 @@ async def checkpoint(system: ColdSystem, primary: Primary, monkeypatch: pytest.M
 def test_a_fork_of_now_needs_nothing_from_cold_storage_to_begin_with(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def away(*_: object) -> DatabaseGeneration:
+    def away(*_: object) -> DatabaseFileGeneration:
         raise Unreachable("cold storage", "it was not to be asked")
 
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         wrote = [await system.query("primary:shop", "INSERT INTO t VALUES (?)", n) for n in range(5)]
-        fork = await primary.past.fork(COPY, "")
+        fork = await primary.time_travel.fork(COPY, "")
         assert fork.bookmark == wrote[-1].bookmark
         monkeypatch.setattr(replay, "catch_up", away)
         copy = await start(system, fork)
@@ -148,7 +148,7 @@ def test_a_fork_of_now_needs_nothing_from_cold_storage_to_begin_with(
         await system.query("primary:copy", "DELETE FROM t WHERE n < 4", database_id=COPY)
         assert await rows(system, "primary:copy", COPY) == [4]
         assert await rows(system, "primary:shop", system.database_id) == [0, 1, 2, 3, 4]
-        assert not (await copy.past.verify()).problems
+        assert not (await copy.time_travel.verify_restore()).problems
 
     run(tmp_path, case)
 
@@ -157,7 +157,7 @@ def test_a_fork_of_now_needs_nothing_from_cold_storage_to_begin_with(
 def test_a_clone_that_nobody_takes_goes_after_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, taken: bool
 ) -> None:
-    monkeypatch.setattr(limits, "SEED_SECONDS", 1.0)
+    monkeypatch.setattr(limits, "UNUSED_FORK_FILE_EXPIRY_SECONDS", 1.0)
     place = tmp_path / "databases" / COPY / "primary"
 
     async def case(system: ColdSystem, primary: Primary) -> None:
@@ -165,7 +165,7 @@ def test_a_clone_that_nobody_takes_goes_after_a_while(
             return not place.exists()
 
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
-        fork = await primary.past.fork(COPY, "")
+        fork = await primary.time_travel.fork(COPY, "")
         assert place.exists()
         if not taken:
             await until(gone)
@@ -174,7 +174,7 @@ def test_a_clone_that_nobody_takes_goes_after_a_while(
         if taken:
             await asyncio.sleep(1.2)
             await system.end("primary:copy")
-            DatabaseGeneration.remove_unused_seed(place)
+            DatabaseFileGeneration.remove_unused_seeded_directory(place)
             assert place.exists()
 
     run(tmp_path, case)
@@ -190,7 +190,7 @@ def test_half_a_clone_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         await system.query("primary:shop", "INSERT INTO t VALUES (1)")
-        await start(system, await primary.past.fork(COPY, ""))
+        await start(system, await primary.time_travel.fork(COPY, ""))
         assert await rows(system, "primary:copy", COPY) == [1]
 
     run(tmp_path, case)
@@ -212,7 +212,7 @@ def test_a_fork_of_now_has_what_was_acknowledged_before_and_nothing_of_what_came
         while len(acknowledged) < 20:
             await asyncio.sleep(0.01)
         before = list(acknowledged)
-        fork = await primary.past.fork(COPY, "")
+        fork = await primary.time_travel.fork(COPY, "")
         await writing  # other connections are closed when another primary starts
         await start(system, fork)
         found = await rows(system, "primary:copy", COPY)
@@ -232,11 +232,11 @@ def test_a_fork_is_kept_in_cold_storage_by_itself_and_can_be_forked_again(tmp_pa
         copy = await forked(system, primary, mark)
         wrote = await system.query("primary:copy", "INSERT INTO t VALUES (2)", database_id=COPY)
         await archiving_of(copy).flush(Bookmark.parse(wrote.bookmark))
-        assert not (await copy.past.verify()).problems
+        assert not (await copy.time_travel.verify_restore()).problems
         await system.end("primary:shop")
         again = await forked(system, copy, wrote.bookmark, "0000000000000abc", "again")
         assert await rows(system, "primary:again", "0000000000000abc") == [1, 2]
-        assert not (await again.past.verify()).problems
+        assert not (await again.time_travel.verify_restore()).problems
 
     run(tmp_path, case)
 
@@ -250,7 +250,7 @@ def test_what_is_not_a_position_of_the_parent_cannot_be_forked(tmp_path: Path) -
             msgspec.structs.replace(mark, sequence=mark.sequence + 100),
         ):
             with pytest.raises(BookmarkError):
-                await primary.past.fork(COPY, str(wrong))
+                await primary.time_travel.fork(COPY, str(wrong))
 
     run(tmp_path, case)
 
@@ -259,16 +259,18 @@ def test_verify_finds_what_cold_storage_would_not_give_back_whatever_is_at_hand(
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         wrote = await system.query("primary:shop", "INSERT INTO t VALUES (1)")
-        verified = await primary.past.verify()
+        verified = await primary.time_travel.verify_restore()
         assert (verified.bookmark, verified.problems) == (wrote.bookmark, ())
-        await archiving_of(primary).file(Bookmark.parse(wrote.bookmark))  # a file of that state is here now
+        await archiving_of(primary).get_past_state_file(
+            Bookmark.parse(wrote.bookmark)
+        )  # a file of that state is here now
         segments = list((system.cold / "databases").rglob("log/*"))
         assert segments
         for segment in segments:
             data = bytearray(segment.read_bytes())
             data[len(data) // 2] ^= 4
             segment.write_bytes(data)
-        (problem,) = (await primary.past.verify()).problems
+        (problem,) = (await primary.time_travel.verify_restore()).problems
         assert "corrupt data in cold storage" in problem
 
     run(tmp_path, case)
@@ -288,7 +290,7 @@ def test_verify_finds_a_page_that_is_not_what_was_written_and_leaves_nothing_beh
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         monkeypatch.setattr(Snapshot, "copy", copied_wrongly)
-        assert (await primary.past.verify()).problems == (
+        assert (await primary.time_travel.verify_restore()).problems == (
             "page 2 differs from the copy restored from cold storage",
         )
         assert not list((tmp_path / "primary").glob("scratch-*"))

@@ -27,12 +27,12 @@ from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Error, ForeignDirectory
 from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import Rebuilt, Recovery
+from raylite.policies.rebuilt import RecoveryPoint, RecoveryReport
 from raylite.policies.system import (
-    RECORD_VERSION,
-    REGISTRY,
+    REGISTRY_ACTOR_NAME,
     REGISTRY_DATABASE,
-    FollowerSite,
+    SYSTEM_RECORD_VERSION,
+    FollowerLocation,
     Node,
     PrimaryConfig,
     SystemRecord,
@@ -77,14 +77,14 @@ class WholeSystem(LocalSystem):
 
     def start_registry(self) -> Registry:
         config = PrimaryConfig(self.database_id, REGISTRY_DATABASE, self.members, "enam", "registry")
-        sites = [FollowerSite(f"follower:{node.id}", node.id, node.region) for node in NODES]
+        sites = [FollowerLocation(f"follower:{node.id}", node.id, node.region) for node in NODES]
         made = Registry(config, self.settings, self.surroundings, self.cluster, sites, self.record.rebuilt)
-        self.surroundings.services[REGISTRY] = made
+        self.surroundings.services[REGISTRY_ACTOR_NAME] = made
         return made
 
     @property
     def registry(self) -> Registry:
-        found = self.surroundings.services[REGISTRY]
+        found = self.surroundings.services[REGISTRY_ACTOR_NAME]
         assert isinstance(found, Registry)
         return found
 
@@ -118,27 +118,27 @@ class WholeSystem(LocalSystem):
             if isinstance(one, Primary):
                 archiving = archiving_of(one)
                 await until(partial(has_begun, archiving))
-                place = one.replicator.core.committed if one.replicator else None
+                place = one.replicator.core.commit_position if one.replicator else None
                 assert place is not None
                 await archiving.flush(place)
 
 
 async def has_begun(archiving: ArchiveManager) -> bool:
-    return not archiving.state().problem
+    return not archiving.snapshot_state().failure_reason
 
 
 def first(tmp_path: Path) -> WholeSystem:
     """A system that is founded as they are."""
     cold = tmp_path / "cold"
-    record = SystemRecord(RECORD_VERSION, "first", "0123456789abcdef", "secret")
-    marker.claim(open_store(str(cold)), OwnerMarker(record.system_id, record.registry_id))
+    record = SystemRecord(SYSTEM_RECORD_VERSION, "first", "0123456789abcdef", "secret")
+    marker.claim_store(open_store(str(cold)), OwnerMarker(record.system_id, record.registry_id))
     return WholeSystem(tmp_path / "first", cold, record)
 
 
 def second(tmp_path: Path, directory: str = "second") -> WholeSystem:
     """A system that goes on with what the cold storage of another one holds."""
     cold, data = tmp_path / "cold", directory_of(tmp_path / directory)
-    record = recovery.begin(data, str(cold), ())
+    record = recovery.begin_system_recovery(data, str(cold), ())
     recovery.take_over_cold_storage(record, str(cold))
     return WholeSystem(data.path, cold, record)
 
@@ -160,7 +160,7 @@ async def within(system: WholeSystem, case: Callable[[], Awaitable[None]]) -> No
         await system.stop()
 
 
-def of(found: Recovery, name: str) -> Rebuilt:
+def of(found: RecoveryReport, name: str) -> RecoveryPoint:
     return next(one.rebuilt for one in found.databases if one.name == name)
 
 
@@ -192,11 +192,11 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
             place = await new.write(name, 5)
             assert await new.rows(name, str(place)) == [1, 2, 3, 5]
             assert str(place) > str(lost[name]), "bookmarks only grow"
-            assert not (await new.primary(name).past.verify()).problems
+            assert not (await new.primary(name).time_travel.verify_restore()).problems
         assert of(found, REGISTRY_DATABASE).bookmark == str(held[REGISTRY_DATABASE])
         assert not (await new.registry.status()).problems
-        (late,) = recovery.unlisted_databases(str(new.settings.cold), found.known)
-        assert late not in found.known
+        (late,) = recovery.databases_missing_from_catalogue(str(new.settings.cold), found.known_database_ids)
+        assert late not in found.known_database_ids
 
     old = first(tmp_path)
     asyncio.run(within(old, live))
@@ -208,7 +208,7 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
 
 def committed_of(primary: Primary) -> Bookmark:
     assert primary.replicator is not None
-    place = primary.replicator.core.committed
+    place = primary.replicator.core.commit_position
     assert place is not None
     return place
 
@@ -235,7 +235,7 @@ def test_cut_after_each_step_the_next_start_goes_on_and_nothing_is_rebuilt_twice
         assert await new.rows("stock") == [1]
 
     async def restart() -> None:
-        await new.end(REGISTRY)
+        await new.end(REGISTRY_ACTOR_NAME)
         new.forget_connections()
         new.start_registry()
         await new.registry.ready()
@@ -246,8 +246,8 @@ def test_cut_after_each_step_the_next_start_goes_on_and_nothing_is_rebuilt_twice
     old = first(tmp_path)
     asyncio.run(within(old, live))
     data, cold = directory_of(tmp_path / "second"), str(tmp_path / "cold")
-    record = recovery.begin(data, cold, ())
-    assert recovery.begin(data, cold, ()) == record
+    record = recovery.begin_system_recovery(data, cold, ())
+    assert recovery.begin_system_recovery(data, cold, ()) == record
     recovery.take_over_cold_storage(record, cold)
     before = len(open_store(cold).list(""))
     new = second(tmp_path)
@@ -298,7 +298,7 @@ def test_the_system_of_old_times_is_told_that_the_store_is_not_its_own_any_more(
     asyncio.run(within(old, live))
     new = second(tmp_path)
     with pytest.raises(ForeignDirectory, match=new.record.system_id):
-        marker.check(open_store(str(tmp_path / "cold")), old.record.system_id)
+        marker.check_store_owner(open_store(str(tmp_path / "cold")), old.record.system_id)
     again = second(tmp_path, "third")
     assert again.record.predecessor == new.record.system_id
     with pytest.raises(ForeignDirectory, match=again.record.system_id):

@@ -125,7 +125,7 @@ def test_first_restore_check_is_due_within_a_day_but_not_at_the_start(tmp_path, 
         pauses.append(seconds)
         raise asyncio.CancelledError
 
-    monkeypatch.setattr(machine.here, "random", iter(draws).__next__)
+    monkeypatch.setattr(machine.current_machine, "random", iter(draws).__next__)
     monkeypatch.setattr(asyncio, "sleep", sleep)
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(RestoreCheck(None, tmp_path / "drill", lambda: 1e6).run())
@@ -138,7 +138,7 @@ def test_a_note_that_cannot_be_read_is_none(tmp_path: Path) -> None:
 
     for text in ("", "{}", "null", '{"at": "x"}'):
         (tmp_path / "drill").write_text(text)
-        assert RestoreCheck(never, tmp_path / "drill", lambda: 1000.0).age_seconds is None
+        assert RestoreCheck(never, tmp_path / "drill", lambda: 1000.0).seconds_since_last_check is None
 
 
 @pytest.mark.parametrize(("days", "least", "most"), [(1.2, 10, 31), (3, 0.1, 1)])
@@ -150,7 +150,7 @@ def test_overdue_restore_check_is_spread_out_until_it_is_far_behind(tmp_path, mo
         raise asyncio.CancelledError
 
     (tmp_path / "drill").write_text('{"at": 0, "found": null}')
-    monkeypatch.setattr(machine.here, "random", lambda: 0.9)
+    monkeypatch.setattr(machine.current_machine, "random", lambda: 0.9)
     monkeypatch.setattr(asyncio, "sleep", sleep)
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(RestoreCheck(None, tmp_path / "drill", lambda: days * 86_400).run())

@@ -108,7 +108,7 @@ def test_generator_runs_before_the_transaction_starts(
 def test_slow_generator_keeps_an_open_transaction_busy(
     connection: dbapi.Connection, chunks: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "MANY_CHUNK_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "EXECUTEMANY_FLUSH_SECONDS", 0.0)
     connection.execute("BEGIN")
     connection.executemany(INSERT, ((one, len(chunks)) for one in range(3)))
     assert connection.execute("SELECT * FROM t").fetchall() == [(0, 0), (1, 1), (2, 2)]

@@ -20,8 +20,8 @@ from raylite.policies.query import Mode, Query, Statement
 from raylite.router.cli.shell import completion, dot_commands
 from raylite.router.cli.ui import table_sql
 from raylite.router.execution.background import background
-from raylite.router.features.files.tables.arrow_batches import from_arrow
-from raylite.router.features.vectors.search import search_statement
+from raylite.router.features.files.tables.arrow_batches import batches_from_arrow
+from raylite.router.features.vectors.search import build_search_statement
 from raylite.router.http import database_routes
 
 ROWS = 1200
@@ -94,11 +94,11 @@ def test_replicas_transactions_and_isolated_readers_search(indexed):
         tx.execute("INSERT INTO docs VALUES (5000, 0, ?)", [QUERY])
         assert ids(tx.vector_search("docs", "e", QUERY, 1)) == [5000]
         tx.rollback()
-    search = search_statement("docs", "e", STORED[9], 1, None, (), ["id"], None, 1.0, False)
+    search = build_search_statement("docs", "e", STORED[9], 1, None, (), ["id"], None, 1.0, False)
     used = Statement("SELECT raylite_vector_candidates('docs', 'e', ?, 10) NOT NULL", (QUERY.tobytes(),))
     asker = indexed.inner.asker
     query = Query(asker.database_id, Mode.BATCH, (search, used), "", 60.0, primary=True, only_reads=True)
-    answer = background.run(asker.router.ask(query), 90).answer
+    answer = background.run(asker.router.run_query(query), 90).answer
     assert [one.rows[0][0] for one in answer.results] == [9, 1]
 
 
@@ -189,7 +189,7 @@ def test_internal_tables_stay_out_of_table_lists(indexed):
     for listing in (
         completion._TABLES_SQL,
         table_sql._TABLES_SQL,
-        f"SELECT name FROM sqlite_schema WHERE {dot_commands._USER_OBJECT_CONDITION}",
+        f"SELECT name FROM sqlite_schema WHERE {dot_commands._USER_OBJECT_CONDITION_SQL}",
     ):
         assert [row[0] for row in indexed.execute(listing) if not row[0].startswith("sqlite_")] == ["docs"]
     assert indexed.execute(database_routes._COUNT_TABLES_SQL).rows == [(1,)]
@@ -199,7 +199,7 @@ def test_arrow_lists_and_tensors_of_float32_load_as_vectors():
     matrix = vectors(3)
     lists = pa.array([*matrix[:2], None], pa.list_(pa.float32()))
     table = pa.table({"tensor": pa.FixedShapeTensorArray.from_numpy_ndarray(matrix), "list": lists})
-    [batch] = from_arrow(table.slice(1))
+    [batch] = batches_from_arrow(table.slice(1))
     assert batch["tensor"].values == [matrix[1].tobytes(), matrix[2].tobytes()]
     assert batch["list"].values == [matrix[1].tobytes(), None]
 

@@ -10,8 +10,8 @@ from raylite.actors.host import monitor
 from raylite.actors.host.host import Host
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.policies.errors import Cancelled, StatementError
-from raylite.policies.hosting import Assignments
-from raylite.policies.query import Mode, Query, Statement, from_failure
+from raylite.policies.hosting import HostAssignments
+from raylite.policies.query import Mode, Query, Statement, error_from_failure
 from raylite.policies.system import PrimaryConfig
 
 NAMES = ("a", "b", "c")
@@ -30,10 +30,10 @@ async def hosted(path):
         )
         for name in NAMES
     ]
-    await host.assign(Assignments(1, tuple(configs)))
+    await host.assign(HostAssignments(1, tuple(configs)))
 
     async def query(name, sql):
-        guest = host.guests.find(f"primary:{name}")
+        guest = host.guests.find_running_service(f"primary:{name}")
         system.surroundings.services[guest.name] = guest
         try:
             return await system.query(guest.name, sql, database_id=name * 16, seconds=60.0)
@@ -63,7 +63,7 @@ def test_totals_do_not_fall_when_a_guest_closes_and_name_no_database(tmp_path):
             before = await counters(host)
             assert before["raylite_writes_total", None] == before["raylite_query_seconds_bucket", "+Inf"] == 3
             assert before["raylite_errors_total", None] == 1
-            await host.assign(Assignments(2, close=("primary:a",)))
+            await host.assign(HostAssignments(2, actors_to_close=("primary:a",)))
             assert await counters(host) == before
             metrics = await host.metrics()
             assert {tags.get("database") for _, _, tags in metrics} == {None, "_hosted"}
@@ -74,15 +74,18 @@ def test_totals_do_not_fall_when_a_guest_closes_and_name_no_database(tmp_path):
 
 
 def test_busiest_guests_are_limited_and_filtered(tmp_path, monkeypatch):
-    monkeypatch.setattr(monitor, "BUSIEST_GUESTS", 1)
+    monkeypatch.setattr(monitor, "MAX_LISTED_BUSIEST_GUESTS", 1)
 
     async def body():
         async with hosted(tmp_path) as (host, query):
             for name in "bbbca":
                 await query(name, "SELECT 1")
             await query("c", "SELECT 1")
-            assert [one.actor for one in await host.busiest("", ())] == ["primary:b"]
-            assert [one.actor for one in await host.busiest("[^b]", ("a",))] == ["primary:c", "primary:a"]
+            assert [one.actor for one in await host.busiest_actor_statuses("", ())] == ["primary:b"]
+            assert [one.actor for one in await host.busiest_actor_statuses("[^b]", ("a",))] == [
+                "primary:c",
+                "primary:a",
+            ]
 
     asyncio.run(body())
 
@@ -96,8 +99,8 @@ def test_queries_of_guests_are_listed_and_cancelled(tmp_path):
             reply = asyncio.create_task(host.call_guest("primary:b", "ask", encode_payload(query)))
             while not (running := await host.queries()):
                 await asyncio.sleep(0.01)
-            assert (running[0].actor, running[0].number) == ("primary:b", query.number)
+            assert (running[0].actor, running[0].query_id) == ("primary:b", query.number)
             await host.call_guest("primary:b", "cancel", query.number)
-            assert isinstance(from_failure(decode_payload(await reply)), Cancelled)
+            assert isinstance(error_from_failure(decode_payload(await reply)), Cancelled)
 
     asyncio.run(body())

@@ -12,7 +12,7 @@ from tests.services.d1_client import Client, OneToken, served
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.tokens import Scope
-from raylite.router.http.requests import SqlEntry, decode_request, split_entries
+from raylite.router.http.requests import SqlWithParams, decode_request, split_into_statement_groups
 
 TOKEN = "x-cf-d1-session-commit-token"
 ROWS = "?resultsFormat=ROWS_AND_COLUMNS"
@@ -61,7 +61,9 @@ async def check_invalid_unicode(client: Client) -> None:
     stored = ["hi\ufffd", "\ufffd\ufffd\U0001f600", "\\ud83d", "\\\ufffd"]
     body = json.dumps({"sql": "SELECT ?, ?, ?, ?", "params": sent}).encode()
     assert [*decode_request(body)[0][0].statements[0].params] == stored
-    assert [*split_entries([SqlEntry("SELECT ?, ?, ?, ?", [*sent])])[0].statements[0].params] == stored
+    assert [
+        *split_into_statement_groups([SqlWithParams("SELECT ?, ?, ?, ?", [*sent])])[0].statements[0].params
+    ] == stored
     select = "SELECT v, x'e9' AS b FROM t ORDER BY id"
     expected = [[7, [233]], ["c\ufffd", [233]]]
     batch = [{"sql": "INSERT INTO t (v) VALUES (CAST(x'63e9' AS TEXT))"}, {"sql": select}]

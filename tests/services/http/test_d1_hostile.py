@@ -266,7 +266,7 @@ def test_a_defect_is_logged_and_its_request_is_none_that_clients_repeat(
     ("body", "look"),
     [
         (b'{"sql": "SELECT 1", "params": [%s 1]}' % (b"[]," * limits.PARAMETERS), "_to_sqlite_value"),
-        (b'[%s {"sql": "SELECT 1"}]' % (b'{"sql": ""},' * limits.BATCH_STATEMENTS), "_split_entry"),
+        (b'[%s {"sql": "SELECT 1"}]' % (b'{"sql": ""},' * limits.BATCH_STATEMENTS), "_split_into_statements"),
         (b'{"sql": "%s SELECT 1"}' % (b"SELECT 1;" * limits.BATCH_STATEMENTS), "trimmed"),
     ],
 )

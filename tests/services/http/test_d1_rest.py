@@ -26,8 +26,8 @@ from raylite.policies.errors import (
 )
 from raylite.policies.tokens import Scope
 from raylite.router.http.envelope import error_response
-from raylite.router.http.ports import AnyoneMay, Leave
-from raylite.router.http.reading import normalize_name_or_id, uuid_of
+from raylite.router.http.ports import AllowAllAuthorizer, Leave
+from raylite.router.http.reading import format_database_uuid, normalize_name_or_id
 
 D1 = "/client/v4/accounts/a/d1/database"
 SHOP = f"{D1}/shop"
@@ -53,7 +53,7 @@ def test_a_database_that_gets_the_name_while_the_body_comes_is_not_the_one_that_
 ) -> None:
     """A token for a deleted one reached its successor."""
 
-    class Bound(AnyoneMay):
+    class Bound(AllowAllAuthorizer):
         async def check(self, token: str, scope: Scope, database: str) -> Leave:
             return Leave("f" * 32)
 
@@ -316,7 +316,7 @@ def test_an_id_with_dashes_is_the_database_that_a_token_is_for(tmp_path: Path) -
         assert code(await client.post(f"{D1}/{UUID[:-1]}0/query", asked, **bearer)) == (403, 10000)
 
     served(tmp_path, case, OneToken(Scope.WRITE, databases=(normalize_name_or_id(UUID),)))
-    assert uuid_of(normalize_name_or_id(UUID)) == UUID
+    assert format_database_uuid(normalize_name_or_id(UUID)) == UUID
 
 
 def test_every_administrative_act_leaves_a_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -426,7 +426,7 @@ def test_a_file_is_applied_once_however_often_that_is_asked_for_at_once(tmp_path
 def test_a_transfer_leaves_one_line_at_its_end_and_one_for_each_refusal(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "TRANSFER_HOLD_SECONDS", 0.01)
+    monkeypatch.setattr(limits, "TRANSFER_LONG_POLL_SECONDS", 0.01)
     ada = {"authorization": "Bearer secret"}
 
     async def case(client: Client) -> None:
@@ -446,7 +446,7 @@ def test_a_transfer_leaves_one_line_at_its_end_and_one_for_each_refusal(
         ("ada", "export", "shop"), ("ada", "import", "shop"), ("ada", "import", "shop"),
         ("", "export", "shop"), ("", "import", "shop"),
     ]  # fmt: skip
-    assert [one["outcome"] == log.DONE for one in lines] == [True, True, False, False, False]
+    assert [one["outcome"] == log.AUDIT_OUTCOME_DONE for one in lines] == [True, True, False, False, False]
     assert "already exists" in lines[2]["outcome"]
     assert "secret" not in caplog.text
 
@@ -454,7 +454,7 @@ def test_a_transfer_leaves_one_line_at_its_end_and_one_for_each_refusal(
 def test_the_applications_end_ends_transfers_and_removes_their_files(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "TRANSFER_HOLD_SECONDS", 0.01)
+    monkeypatch.setattr(limits, "TRANSFER_LONG_POLL_SECONDS", 0.01)
 
     async def case(client: Client) -> None:
         await query(client, ROWS)

@@ -10,7 +10,7 @@ from tests.services.d1_client import OneToken, served
 from raylite.actors.scheduler.isolated import IsolatedReader
 from raylite.policies import limits
 from raylite.policies.tokens import Scope
-from raylite.router.http.gate import Gate
+from raylite.router.http.gate import AdmissionMiddleware
 
 SHOP = "/client/v4/accounts/a/d1/database/shop"
 ALL = "SELECT n FROM t ORDER BY n"
@@ -199,7 +199,7 @@ def test_streams_have_their_own_limit_and_slow_clients_queue_nothing(tmp_path, m
     monkeypatch.setattr(limits, "HTTP_STREAMS", 3)
 
     async def case(client):
-        db, gate = await shop(client), Gate(client.application, max_requests=2)
+        db, gate = await shop(client), AdmissionMiddleware(client.application, max_requests=2)
 
         def watch(token):
             return Stream(gate, "watch", {"sql": "SELECT max(n) AS n FROM t"}, token=token)
@@ -269,12 +269,12 @@ def test_only_an_event_source_gets_temporary_refusals_as_events(tmp_path, monkey
             assert refused == status
             assert int(fields["retry"]) >= least_retry_ms
 
-        limited = Gate(client.application, rate=0.001)
+        limited = AdmissionMiddleware(client.application, rate=0.001)
         while (status := (await Stream(limited, "watch", {"sql": "SELECT nope"}).refusal())[0]) == 400:
             pass
         await check(limited, status, 100_000)
-        await check(Gate(client.application, max_requests=0), 503, 1000)
-        gate = Gate(client.application)
+        await check(AdmissionMiddleware(client.application, max_requests=0), 503, 1000)
+        gate = AdmissionMiddleware(client.application)
         assert (await Stream(gate, "watch", {"sql": "SELECT nope"}, **EVENT_SOURCE).refusal())[0] == 400
         monkeypatch.setattr(limits, "HTTP_STREAMS", 0)
         await check(gate, 429, 1000)

@@ -17,9 +17,9 @@ import pytest
 
 import raylite
 from raylite.actors.local.system import LOCAL_NODE, LocalSystem
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import (
@@ -30,7 +30,7 @@ from raylite.policies.errors import (
     ParameterError,
     Unreachable,
 )
-from raylite.policies.system import REGISTRY, Settings, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, Settings, primary_name
 from raylite.router.client import api
 from raylite.router.client.admin import open_handle
 from raylite.router.client.runtime import Runtime
@@ -117,20 +117,20 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
     async def use() -> None:
         system = LocalSystem(tmp_path)
         settings = await system.start()
-        surroundings = Peers(system.call_process)
+        surroundings = PeerActorClient(system.call_process)
         runtime = Runtime(
             msgspec.structs.replace(settings, data_dir=str(tmp_path / "elsewhere")), peers=surroundings
         )
-        entry = await surroundings.call(REGISTRY, "create", "shop", "", LOCAL_NODE, "auto")
+        entry = await surroundings.call(REGISTRY_ACTOR_NAME, "create", "shop", "", LOCAL_NODE, "auto")
         database = open_handle(runtime, entry, LOCAL_NODE)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
-        system._services[primary_name("shop")].surroundings.crash(RuntimeError("a fault"))
+        system._actors_by_name[primary_name("shop")].environment.crash(RuntimeError("a fault"))
         await database.prepare("INSERT INTO t VALUES (2)").run()
         assert await database.prepare("SELECT n FROM t").raw() == [[1], [2]]
         await runtime.close()
-        system._services[primary_name("shop")].surroundings.crash(RuntimeError("another one"))
+        system._actors_by_name[primary_name("shop")].environment.crash(RuntimeError("another one"))
         await system.stop()
-        assert not system.copies
+        assert not system.primary_and_replica_names
 
     asyncio.run(use())
 
@@ -139,14 +139,14 @@ class World:
     """A system, and a client that reads no copy's file."""
 
     def __init__(self, system: LocalSystem, settings: Settings, elsewhere: Path) -> None:
-        self.surroundings = Peers(system.call_process)
+        self.surroundings = PeerActorClient(system.call_process)
         self.runtime = Runtime(
             msgspec.structs.replace(settings, data_dir=str(elsewhere)), peers=self.surroundings
         )
 
     async def ask(self, method: str, *arguments: str) -> Any:
         """The registry's answer."""
-        return await self.surroundings.call(REGISTRY, method, *arguments, seconds=60)
+        return await self.surroundings.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=60)
 
     async def rows(self, entry: DatabaseEntry) -> set[Any]:
         """What the table of this database has."""
@@ -193,7 +193,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
             found = await fork.prepare("SELECT count(*) AS n FROM t").first("n", timeout=10.0)
             assert found == number + 1
 
-    monkeypatch.setattr(DatabaseGeneration, "seed", refuse)
+    monkeypatch.setattr(DatabaseFileGeneration, "seed_directory", refuse)
     run(tmp_path, case)
 
 
@@ -217,7 +217,7 @@ def test_a_restore_that_cannot_begin_says_so(tmp_path: Path, monkeypatch: pytest
         await database.restore(span.newest)
         assert await database.prepare("SELECT n FROM t").raw() == []
 
-    monkeypatch.setattr(limits, "COLD_FLUSH_SECONDS", 2.0)
+    monkeypatch.setattr(limits, "COLD_FLUSH_TIMEOUT_SECONDS", 2.0)
     run(tmp_path, case)
 
 
@@ -312,7 +312,7 @@ def test_a_database_whose_deletion_fails_answers_again(
             patched.setattr(Catalogue, "delete", refuse)
             with pytest.raises(Unreachable):
                 await world.ask("delete", "shop")
-        async with asyncio.timeout(limits.QUIESCED_RESTART_SECONDS / 2):
+        async with asyncio.timeout(limits.RESTART_AFTER_QUIESCE_SECONDS / 2):
             assert await world.rows(shop) == {1}
 
     run(tmp_path, case)

@@ -18,9 +18,9 @@ from raylite.actors.follower.journal import Journal
 from raylite.actors.primary.outbox import PeerOutbox
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.writer.file import PrimaryFile
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 
 
 def run(directory, case):
@@ -83,7 +83,7 @@ def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monke
         descriptors.extend(os.open(unrelated, os.O_RDWR | os.O_CREAT) for _ in range(100))
 
     async def case(system):
-        pause = Pause(monkeypatch, DatabaseFileReplay, "write")
+        pause = Pause(monkeypatch, DatabaseFileReplay, "apply_chunk")
         system.start_primary()
         await pause.stop(system, "primary:shop", take_free_descriptors)
 
@@ -96,10 +96,10 @@ def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monke
 @pytest.mark.parametrize(
     ("actor", "owner", "name"),
     [
-        ("primary:shop", DatabaseDirectory, "claim"),
-        ("primary:shop", DatabaseGeneration, "begin"),
+        ("primary:shop", DatabaseDirectory, "create_and_lock"),
+        ("primary:shop", DatabaseFileGeneration, "create_from_previous"),
         ("primary:shop", PrimaryFile, "__init__"),
-        ("replica:shop:weur", DatabaseDirectory, "claim"),
+        ("replica:shop:weur", DatabaseDirectory, "create_and_lock"),
         ("replica:shop:weur", ReplicaFile, "__init__"),
         ("follower:5", Journal, "open"),
     ],
@@ -120,11 +120,15 @@ def test_stop_during_start_waits_and_leaves_no_file_open(tmp_path, monkeypatch, 
 
 
 def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
-    pause = Pause(monkeypatch, WalChunk, "load")
-    start = origin("shop")
-    made = EntryWriter(1, start, 0, lambda: 0).empty()
-    made = msgspec.structs.replace(made, source=WalChunk(decode_header(made.source)[0], (), (), bytes))
-    window = SimpleNamespace(first=0, run=lambda *_: [made], chunk=lambda _: made, position=lambda _: start)
+    pause = Pause(monkeypatch, WalChunk, "read_and_encode")
+    start = initial_bookmark("shop")
+    made = EntryWriter(1, start, 0, lambda: 0).create_empty_entry()
+    made = msgspec.structs.replace(
+        made, data_source=WalChunk(decode_header(made.data_source)[0], (), (), bytes)
+    )
+    window = SimpleNamespace(
+        first_ordinal=0, run=lambda *_: [made], chunk_at=lambda _: made, position_before=lambda _: start
+    )
 
     async def main():
         tasks = []

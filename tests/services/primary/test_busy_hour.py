@@ -159,7 +159,7 @@ def test_every_moment_of_a_busy_hour_is_as_it_was(
         times = [BEGIN + timedelta(seconds=chance.uniform(0, passed)) for _ in range(half - 10)]
         exact = [state.time for state in chance.sample(hour.states[:-1], 10)]
         await check_times(database, hour, [*times, *exact])
-        assert len(system.archive().snapshots()) > 2
+        assert len(system.archive().list_snapshots()) > 2
         assert len(system.archive().list_segments()) > 20
         assert not (await database.verify()).problems
 

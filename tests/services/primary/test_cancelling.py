@@ -13,14 +13,14 @@ from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
 from tests.services.primary.test_system import running
 
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, PartlyApplied, TransactionLost
 from raylite.policies.query import Query, Statement
 from raylite.policies.status import QueryInFlight
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.http.ports import Target
+from raylite.router.http.ports import TargetDatabase
 from raylite.router.http.request_session import RequestSession
 from raylite.router.http.requests import StatementGroup
 from raylite.router.query.router import Router
@@ -41,12 +41,12 @@ def run(tmp_path: Path, scenario: Scenario) -> None:
     asyncio.run(whole())
 
 
-async def found(system: LocalSystem) -> tuple[Service, QueryInFlight]:
+async def found(system: LocalSystem) -> tuple[ActorService, QueryInFlight]:
     """A query that has been under way for a while, and who runs it."""
     for _ in itertools.count():
         for service in (*system.surroundings.services.values(),):
             for one in await service.queries():
-                if one.seconds > limits.SLOW_SECONDS:
+                if one.seconds > limits.SLOW_QUERY_THRESHOLD_SECONDS:
                     return service, one
         await asyncio.sleep(0.01)
     raise AssertionError("it looks for ever")
@@ -63,7 +63,7 @@ def ended(asked: Callable[[AsyncDatabase], Awaitable[object]], kind: type[Except
         asking = asyncio.ensure_future(asked(database))
         service, one = await found(system)
         assert "WITH RECURSIVE" in one.sql
-        await service.cancel(one.number)
+        await service.cancel(one.query_id)
         with pytest.raises(kind, match="cancelled"):
             await asking
         await gone(system)
@@ -101,7 +101,7 @@ def test_a_transaction_that_waits_for_its_caller_is_shown_and_can_be_ended(tmp_p
         await tx.prepare("INSERT INTO t (a) VALUES (?)").bind(1).run()
         (one,) = await service.queries()
         assert one.sql.endswith("began with) INSERT INTO t (a) VALUES (?)")
-        await service.cancel(one.number)
+        await service.cancel(one.query_id)
         with pytest.raises(TransactionLost, match="cancelled"):
             await tx.commit()
         await gone(system)
@@ -137,7 +137,7 @@ def test_no_read_over_http_runs_on_the_writer(tmp_path: Path, monkeypatch: pytes
 
     async def scenario(system: LocalSystem, _: AsyncDatabase) -> None:
         driver = Driver(system)
-        target = Target(Router("shop", "weur", driver, driver), system.database_id)
+        target = TargetDatabase(Router("shop", "weur", driver, driver), system.database_id)
         for may_write in (True, False):
             reader = RequestSession(target, None, may_write=may_write)
             asked = await reader.run([StatementGroup((Statement(f"SELECT {may_write:d} AS a"),))])

@@ -16,18 +16,18 @@ import pytest
 from msgspec.structs import replace
 from tests.services.local_system import LocalSystem
 
-from raylite.actors.features.calls.pool import FunctionPool
+from raylite.actors.features.calls.pool import FunctionProcessPool
 from raylite.actors.hosting import ProcessContext
 from raylite.actors.primary.primary import Primary
-from raylite.actors.replica.database import ChangeApplier
+from raylite.actors.replica.database import FileChangeApplier
 from raylite.actors.scheduler import memory
 from raylite.actors.scheduler import resources as shared
-from raylite.actors.scheduler.resources import Resources
+from raylite.actors.scheduler.resources import SqlResources
 from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.sqlite.engine import Engine
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import LimitExceeded, NotPrimary, Overloaded, StatementError, TransactionLost
-from raylite.policies.query import Answer, Failure, Mode, Query, Statement, from_failure
+from raylite.policies.query import Answer, Failure, Mode, Query, Statement, error_from_failure
 
 COUNT = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
 ENDLESS = f"{COUNT} SELECT max(i) FROM n"
@@ -35,9 +35,9 @@ HEAP_BYTES = 128 << 20
 
 
 class Tenants:
-    """Two primaries that share one `Resources`."""
+    """Two primaries that share one `SqlResources`."""
 
-    def __init__(self, system: LocalSystem, resources: Resources, shop: Primary, blog: Primary) -> None:
+    def __init__(self, system: LocalSystem, resources: SqlResources, shop: Primary, blog: Primary) -> None:
         self.system, self.resources, self.shop, self.blog = system, resources, shop, blog
 
     def start(self, primary: Primary, sql: str, mode: Mode = Mode.RUN, **fields: Any) -> asyncio.Task[Answer]:
@@ -48,10 +48,10 @@ class Tenants:
         if "transaction" in fields:
             fields["transaction"] *= 16
         query = Query(primary.config.database_id, mode, (Statement(sql),), "", 60.0, **fields)
-        reply: Any = primary.handle(None, query)
+        reply: Any = primary.handle_request(None, query)
         answer = reply if isinstance(reply, Answer | Failure) else await reply
         if isinstance(answer, Failure):
-            raise from_failure(answer)
+            raise error_from_failure(answer)
         assert isinstance(answer, Answer)
         return answer
 
@@ -62,9 +62,11 @@ async def tenants(
 ) -> AsyncIterator[Tenants]:
     system = LocalSystem(path)
     system.settings = replace(system.settings, config=config)
-    resources = Resources.shared("host", config, system.surroundings.crash)
+    resources = SqlResources.for_host("host", config, system.surroundings.crash)
     patch.setattr(
-        ProcessContext, "dedicated", lambda *_: ProcessContext(None, resources, FunctionPool(config, 1))
+        ProcessContext,
+        "for_dedicated_actor",
+        lambda *_: ProcessContext(None, resources, FunctionProcessPool(config, 1)),
     )
     patch.setattr(ProcessContext, "release", lambda hosting: hosting.functions.stop())
     try:
@@ -110,19 +112,19 @@ def has_numpy(pid: int) -> bool:
 
 
 def test_no_sql_and_no_large_entry_runs_on_the_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    threads, execute, apply = set[int](), Engine.execute, ChangeApplier.apply
+    threads, execute, apply = set[int](), Engine.execute, FileChangeApplier.apply
 
     def traced_execute(*arguments: Any, **options: Any) -> Any:
         threads.add(threading.get_ident())
         return execute(*arguments, **options)
 
-    def traced_apply(applier: ChangeApplier, changes: Any) -> None:
-        if sum(chunk.size for one in changes for chunk in getattr(one, "chunks", ())) > 200_000:
+    def traced_apply(applier: FileChangeApplier, changes: Any) -> None:
+        if sum(chunk.size_bytes for one in changes for chunk in getattr(one, "chunks", ())) > 200_000:
             threads.add(threading.get_ident())
         apply(applier, changes)
 
     monkeypatch.setattr(Engine, "execute", traced_execute)
-    monkeypatch.setattr(ChangeApplier, "apply", traced_apply)
+    monkeypatch.setattr(FileChangeApplier, "apply", traced_apply)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
@@ -142,9 +144,9 @@ def test_no_sql_and_no_large_entry_runs_on_the_loop(tmp_path: Path, monkeypatch:
 def test_neighbour_is_served_while_slow_reads_hold_every_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared, "LONG_READS", 2)
-    monkeypatch.setattr(shared, "FURTHER_LONG_READS", 1)
-    monkeypatch.setattr("raylite.actors.scheduler.thread_pool.MAX_FAST_JOBS", 1)
+    monkeypatch.setattr(shared, "MAX_HOST_LONG_READS", 2)
+    monkeypatch.setattr(shared, "LONG_READ_FAIRNESS_THRESHOLD", 1)
+    monkeypatch.setattr("raylite.actors.scheduler.thread_pool.MAX_CONCURRENT_FAST_JOBS", 1)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
@@ -197,12 +199,12 @@ def test_write_that_lacked_memory_beside_another_query_runs_again(
         retries.append(True)
         apsw.hard_heap_limit(DEFAULT_CONFIG.sqlite_heap_bytes)
 
-    monkeypatch.setattr(memory.SharedMemoryBudget, "_wait_for_relief", relieve)
+    monkeypatch.setattr(memory.SharedMemoryBudget, "_wait_for_memory_pressure_to_end", relieve)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
             long = host.start(host.shop, ENDLESS, number=34_003)
-            await until(lambda: host.resources.memory._meters)
+            await until(lambda: host.resources.memory_budget._running_query_meters)
             apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
             await host.run(host.blog, "INSERT INTO t VALUES (length(randomblob(4000000)))")
             assert retries
@@ -222,9 +224,9 @@ def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
         async with tenants(tmp_path, monkeypatch) as host:
             number = 34_004 + pressure_bytes  # a cancelled number stays cancelled in this process
             long = host.start(host.shop, ENDLESS, number=number)
-            await until(lambda: host.resources.memory._meters)
+            await until(lambda: host.resources.memory_budget._running_query_meters)
             await host.run(host.blog, "INSERT INTO t VALUES (1)", transaction=b"t")
-            host.resources.memory._pressure_threshold_bytes = pressure_bytes
+            host.resources.memory_budget._pressure_threshold_bytes = pressure_bytes
             apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
             with pytest.raises(expected, match="memory"):
                 await host.run(
@@ -239,7 +241,7 @@ def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
 def test_results_have_a_budget_for_the_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
-            host.resources.memory._max_result_bytes = 100_000
+            host.resources.memory_budget._max_result_bytes = 100_000
             with pytest.raises(Overloaded, match="this query has the largest"):
                 await host.run(host.shop, f"{COUNT} SELECT i FROM n WHERE i < 5000")
 
@@ -247,7 +249,7 @@ def test_results_have_a_budget_for_the_host(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_one_database_cannot_use_up_admission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared, "HOST_QUERIES", 20)
+    monkeypatch.setattr(shared, "MAX_HOST_QUERIES_IN_FLIGHT", 20)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
@@ -291,7 +293,7 @@ def test_idle_database_releases_connections_and_threads(
             await until(lambda: len(open_files(tmp_path / "primary")) <= 7)
             await until(lambda: apsw.memory_used() < before + 300_000)
             await until(lambda: not any(one.name == "host" for one in threading.enumerate()))
-            (await host.shop.past.take()).snapshot.close()
+            (await host.shop.time_travel.take_current_snapshot()).snapshot.close()
             await host.run(host.shop, "INSERT INTO t VALUES (1)")
 
     asyncio.run(main())
@@ -300,30 +302,30 @@ def test_idle_database_releases_connections_and_threads(
 def test_stop_closes_a_forgotten_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
-            taken = await host.shop.past.take()
+            taken = await host.shop.time_travel.take_current_snapshot()
             await host.system.end(host.shop.name)
-            assert taken.snapshot.is_closed
+            assert taken.snapshot.is_connection_closed
             assert not open_files(tmp_path / "primary")
 
     asyncio.run(main())
 
 
 def test_stop_waits_for_the_jobs_of_its_own_guest_without_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylite.policies.limits.CLOSE_DATABASE_SECONDS", 0.0)
+    monkeypatch.setattr("raylite.policies.limits.DATABASE_CLOSE_TIMEOUT_SECONDS", 0.0)
 
     def fail(_: object) -> None:
         raise ZeroDivisionError
 
     async def main() -> None:
         crashes: list[BaseException] = []
-        resources, release = Resources.shared("host", DEFAULT_CONFIG, pytest.fail), threading.Event()
+        resources, release = SqlResources.for_host("host", DEFAULT_CONFIG, pytest.fail), threading.Event()
         stuck, other = (
             DatabaseWorkers("stuck", pytest.fail, resources),
             DatabaseWorkers("other", crashes.append, resources),
         )
         job = stuck.run(lambda: release.wait(60))
         stopping = asyncio.create_task(stuck.stop())
-        other.start(lambda: None, fail)
+        other.start_job(lambda: None, fail)
         await other.stop()
         assert [type(one) for one in crashes] == [ZeroDivisionError]
         assert not stopping.done()
@@ -370,12 +372,12 @@ def test_query_without_statements_does_not_crash_the_primary(
 
 
 def test_cursors_leave_the_hosts_read_slots_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared, "LONG_READS", 1)
+    monkeypatch.setattr(shared, "MAX_HOST_LONG_READS", 1)
 
     async def open_cursor(primary: Primary) -> str:
         statement = Statement(f"{COUNT} SELECT i FROM n LIMIT 30", batch_bytes=1280)
         query = Query(primary.config.database_id, Mode.RUN, (statement,), "", 60.0, expect_read=True)
-        reply: Any = primary.handle(None, query)
+        reply: Any = primary.handle_request(None, query)
         answer: Answer = reply if isinstance(reply, Answer) else await reply
         return answer.cursor
 

@@ -14,7 +14,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import OWNER_FILE, JournalOwner
 from raylite.actors.platform.machine import boottime
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, ForeignDirectory
 
@@ -23,7 +23,7 @@ def test_followers_report_a_primary_that_ended_without_a_word(tmp_path: Path) ->
     async def case(system: LocalSystem) -> None:
         await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'before')")
         primary = system.surroundings.services[PRIMARY]
-        await Service.stop(primary)  # as when its process is stopped: no lease is released
+        await ActorService.stop(primary)  # as when its process is stopped: no lease is released
 
         async def is_reported() -> bool:
             return system.surroundings.missing.count(system.database_id) >= 5
@@ -37,7 +37,7 @@ def test_followers_forget_a_primary_whose_database_is_gone(tmp_path: Path) -> No
     async def case(system: LocalSystem) -> None:
         system.surroundings.gone.add(system.database_id)
         await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'before')")
-        await Service.stop(system.surroundings.services[PRIMARY])
+        await ActorService.stop(system.surroundings.services[PRIMARY])
 
         async def is_reported() -> bool:
             return len(system.surroundings.missing) >= 5

@@ -15,7 +15,7 @@ from tests.services.local_system import LocalSystem
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, StatementError
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, from_failure
+from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, error_from_failure
 
 PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
@@ -35,7 +35,7 @@ class Shop:
     async def send(self, actor: str, sql: str, **fields: Any) -> Answer:
         response = await self.system.ask(actor, self.query(sql, **fields))
         if isinstance(response, Failure):
-            raise from_failure(response)
+            raise error_from_failure(response)
         assert isinstance(response, Answer)
         return response
 
@@ -44,7 +44,7 @@ class Shop:
 
     def submit(self, sql: str, **fields: Any) -> asyncio.Future[object]:
         """Give a query to the primary without yielding to the event loop."""
-        response = self.primary.handle(None, self.query(sql, **fields))
+        response = self.primary.handle_request(None, self.query(sql, **fields))
         assert isinstance(response, asyncio.Future)
         return response
 
@@ -118,7 +118,7 @@ def test_uninterruptible_read_only_query_harms_no_other_client(
         await shop.send(PRIMARY, "INSERT INTO t VALUES (2)", transaction=TRANSACTION, step=1)
         with pytest.raises(LimitExceeded, match="run time"):
             await read
-        await asyncio.sleep(limits.STUCK_SECONDS + limits.EXIT_GRACE_SECONDS + 0.1)
+        await asyncio.sleep(limits.STUCK_SECONDS + limits.STUCK_PROCESS_EXIT_GRACE_SECONDS + 0.1)
         await shop.send(PRIMARY, "", mode=Mode.COMMIT, transaction=TRANSACTION, step=2)
         await shop.send(PRIMARY, "INSERT INTO t VALUES (3)")
         assert await shop.rows("SELECT a FROM t") == [(1,), (2,), (3,)]
@@ -185,7 +185,7 @@ def test_deletion_fails_queued_reads(tmp_path: Path) -> None:
         reads = [shop.submit(ENDLESS, expect_read=True) for _ in range(limits.READ_CONNECTIONS + 3)]
         await shop.primary.quiesce(shop.system.database_id, 0.0, False)
         assert all(isinstance(one, Failure) for one in await asyncio.gather(*reads))
-        await asyncio.sleep(6 * limits.SLOW_SECONDS)  # the express connection becomes free
+        await asyncio.sleep(6 * limits.SLOW_QUERY_THRESHOLD_SECONDS)  # the express connection becomes free
 
     run(tmp_path, case)
 
@@ -197,6 +197,6 @@ def test_stop_interrupts_a_running_write_and_can_be_repeated(tmp_path: Path) -> 
             await asyncio.gather(shop.primary.stop(), shop.primary.stop())
         errors = [one.error for one in await asyncio.gather(running, queued) if isinstance(one, Failure)]
         assert errors == ["NoReply", "Unreachable"]
-        assert not shop.primary.under_way()
+        assert not shop.primary.queries_in_progress()
 
     run(tmp_path, case)

@@ -17,9 +17,9 @@ from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
-from raylite.policies.query import KEY_BYTES, Answer, Query
+from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Query
 
-KEY = b"k" * KEY_BYTES
+KEY = b"k" * IDEMPOTENCY_KEY_BYTES
 INSERT = "INSERT INTO t VALUES (77) RETURNING n + 1"
 
 
@@ -90,7 +90,7 @@ def test_a_replica_that_has_waited_leaves_the_primary_the_rest_of_the_time(
         replica = system.start_replica("weur")
         await system.query(replica.name, "SELECT 1")
         monkeypatch.setattr(Connection, "request", note)
-        monkeypatch.setattr(Replica, "_has_reached", never_reached)
+        monkeypatch.setattr(Replica, "_wait_for_bookmark", never_reached)
         monkeypatch.setattr(Replica, "_try_read", not_yet)
         await send(system, actor=replica.name)
 

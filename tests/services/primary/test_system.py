@@ -15,7 +15,7 @@ from tests.services.local_system import LocalSystem
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import (
     BookmarkError,
     Error,
@@ -25,7 +25,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Answer, Mode
-from raylite.policies.status import FileCheck
+from raylite.policies.status import DatabaseFileCheck
 
 PRIMARY = "primary:shop"
 Case = Callable[[LocalSystem], Coroutine[object, object, None]]
@@ -60,7 +60,7 @@ async def until(condition: Callable[[], Awaitable[bool]], seconds: float = 10.0)
 async def copies_agree(*services: Primary | Replica) -> None:
     async def same() -> bool:
         checks = await asyncio.gather(*(one.check() for one in services), return_exceptions=True)
-        whole = [one for one in checks if isinstance(one, FileCheck) and not one.problems]
+        whole = [one for one in checks if isinstance(one, DatabaseFileCheck) and not one.problems]
         return len(whole) == len(services) and len({(one.bookmark, one.digest) for one in whole}) == 1
 
     await until(same)
@@ -101,7 +101,7 @@ def test_a_new_replica_answers_nothing_itself_before_it_has_all_that_was_committ
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It counted as caught up after the first of many messages, and showed a new session the database's youth."""
-    monkeypatch.setattr(limits, "READ_BYTES", 1)
+    monkeypatch.setattr(limits, "FOLLOWER_LOG_READ_BYTES", 1)
 
     async def case(system: LocalSystem) -> None:
         for a in range(60):
@@ -215,7 +215,7 @@ def test_bookmarks_that_do_not_belong_are_refused_everywhere(tmp_path: Path) -> 
         here = Bookmark.parse(written.bookmark)
         forged = Bookmark(here.epoch, here.sequence, here.history, bytes(12))
         beyond = Bookmark(here.epoch, here.sequence + 1000, here.history, here.digest)
-        foreign = origin("another database")
+        foreign = initial_bookmark("another database")
         for actor in (PRIMARY, "replica:shop:weur"):
             for wrong in (str(forged), str(beyond), str(foreign), "not a bookmark"):
                 with pytest.raises(BookmarkError):

@@ -12,8 +12,8 @@ from tests.services.python_system import PythonSystem, python_system
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.query import Value
 from raylite.router.client.sync import Database
-from raylite.router.ray_data.dataset import table
-from raylite.router.ray_data.partitions import Column, ColumnKind, ReadPlan, plan, read
+from raylite.router.ray_data.dataset import rows_to_arrow_table
+from raylite.router.ray_data.partitions import Column, ColumnKind, ReadPlan, plan, read_partition
 
 REGIONS = ("weur", "apac")
 
@@ -35,7 +35,7 @@ def shop(kept: PythonSystem) -> Iterator[Database]:
 
 def rows_of(made: ReadPlan, system: PythonSystem) -> list[list[Value]]:
     return [
-        row for part in made.parts for row in read(made, part, system.database(part.region))[1:]
+        row for part in made.partitions for row in read_partition(made, part, system.database(part.region))[1:]
     ]  # fmt: skip
 
 
@@ -44,7 +44,7 @@ def test_parts_are_read_by_different_replicas_and_together_are_all_rows(
 ) -> None:
     shop.batch([shop.prepare("INSERT INTO t VALUES (?, ?, 'x')").bind(n * n, n) for n in range(100)])
     made = plan(shop, "SELECT * FROM t WHERE b >= ? -- all;\n;", [10], 8, "", REGIONS)
-    assert [one.region for one in made.parts] == [*REGIONS] * 4
+    assert [one.region for one in made.partitions] == [*REGIONS] * 4
     assert made.columns == (
         Column("a", ColumnKind.INTEGER, 100, 99 * 99),
         Column("b", ColumnKind.INTEGER, 10, 99),
@@ -53,7 +53,7 @@ def test_parts_are_read_by_different_replicas_and_together_are_all_rows(
     assert sorted(rows_of(made, kept)) == [[n * n, n, "x"] for n in range(10, 100)]
     served = {
         kept.database(one.region).at(made.bookmark, anywhere=True).prepare("SELECT 1").all().meta.served_by
-        for one in made.parts
+        for one in made.partitions
     }
     assert served == {"replica:shop:weur", "replica:shop:apac"}
 
@@ -89,7 +89,7 @@ def test_a_write_in_between_is_seen_by_all_parts_or_none(shop: Database, kept: P
 def test_columns_of_one_name_are_told_apart_as_sqlite_does(shop: Database, kept: PythonSystem) -> None:
     shop.exec("INSERT INTO t VALUES (1, 2, 3), (2, 3, 4)")
     made = plan(shop, "SELECT a, b AS a, c FROM t", [], 2, "a:1", REGIONS)
-    assert read(made, made.parts[0], shop) == [["a", "a:1", "c"], [1, 2, "3"]]
+    assert read_partition(made, made.partitions[0], shop) == [["a", "a:1", "c"], [1, 2, "3"]]
     assert rows_of(made, kept) == [[1, 2, "3"], [2, 3, "4"]]
 
 
@@ -97,7 +97,7 @@ def test_rows_without_a_number_belong_to_the_first_part(shop: Database, kept: Py
     shop.exec("INSERT INTO t VALUES (1, NULL, NULL), (2, 1.5, 'x'), (3, 2, NULL), (4, NULL, 'y')")
     made = plan(shop, "SELECT b, c FROM t", [], 3, "b", REGIONS)
     assert made.columns == (Column("b", ColumnKind.REAL, 1.5, 2), Column("c", ColumnKind.TEXT))
-    parts = [read(made, part, kept.database())[1:] for part in made.parts]
+    parts = [read_partition(made, part, kept.database())[1:] for part in made.partitions]
     assert sorted(map(repr, parts[0])) == ["[1.5, 'x']", "[None, 'y']", "[None, None]"]
     assert sum(map(len, parts)) == 4
 
@@ -128,8 +128,8 @@ def test_one_part_needs_no_cold_storage_and_more_say_that_they_do(
 ) -> None:
     database.exec("CREATE TABLE t (a, b); INSERT INTO t VALUES (1, 'x'), (NULL, 'y')")
     made = plan(database, "SELECT * FROM t", [], 1, "", REGIONS)
-    names, *rows = read(made, made.parts[0], served.database())
-    found = table(made.columns, names, rows)
+    names, *rows = read_partition(made, made.partitions[0], served.database())
+    found = rows_to_arrow_table(made.columns, names, rows)
     assert found.to_pydict() == {"a": [1, None], "b": ["x", "y"]}
     with pytest.raises(NotAllowed, match="without cold storage"):
         plan(database, "SELECT * FROM t", [], 2, "", REGIONS)
@@ -137,6 +137,6 @@ def test_one_part_needs_no_cold_storage_and_more_say_that_they_do(
 
 def test_no_rows_are_one_part_with_all_columns(shop: Database, kept: PythonSystem) -> None:
     made = plan(shop, "SELECT * FROM t", [], 4, "", REGIONS)
-    assert len(made.parts) == 1
-    names, *rows = read(made, made.parts[0], kept.database())
-    assert table(made.columns, names, rows).to_pydict() == {"a": [], "b": [], "c": []}
+    assert len(made.partitions) == 1
+    names, *rows = read_partition(made, made.partitions[0], kept.database())
+    assert rows_to_arrow_table(made.columns, names, rows).to_pydict() == {"a": [], "b": [], "c": []}

@@ -62,7 +62,7 @@ def without_ray(system, monkeypatch):
     monkeypatch.setattr(ray.data, "read_datasource", read_datasource)
     monkeypatch.setattr(ray.data, "from_arrow", lambda table: FakeDataset([table]))
     monkeypatch.setattr(api, "is_local", lambda: False)
-    monkeypatch.setattr(fan_out, "TASK_DATABASES", 1)
+    monkeypatch.setattr(fan_out, "MIN_DATABASES_PER_TASK", 1)
 
 
 def query(*arguments, **options):
@@ -74,7 +74,7 @@ def query(*arguments, **options):
 
 @pytest.mark.parametrize("parallelism", [1, 2, 64])
 def test_each_database_is_read_once(parallelism):
-    assert len(background.run(fan_out.split("tenant-*", parallelism))) == min(parallelism, 5)
+    assert len(background.run(fan_out.split_into_name_ranges("tenant-*", parallelism))) == min(parallelism, 5)
     found = query("tenant-*", "SELECT ? AS n", [7], parallelism=parallelism)
     assert found.to_pydict() == {"database": [*VALUES, "tenant-e"], "n": [7] * 5}
 
@@ -147,20 +147,20 @@ def test_failure_names_the_database_or_is_skipped():
 
 def test_deleted_database_is_left_out(monkeypatch):
     raylite.connect("tenant-gone", create=True)
-    open_entry = api.open_entry
+    open_entry = api.open_catalogue_entry
 
     async def delete_first(entry):
         if entry.name == "tenant-gone":
             await process.peers.registry(60).delete(entry.name)
         return await open_entry(entry)
 
-    monkeypatch.setattr(api, "open_entry", delete_first)
+    monkeypatch.setattr(api, "open_catalogue_entry", delete_first)
     monkeypatch.setattr(limits, "CONFIRM_SECONDS", 0.01)
     assert query("tenant-[ag]*", "SELECT 1")["database"].to_pylist() == ["tenant-a"]
 
 
 def test_reads_go_to_the_primary_and_are_retried(monkeypatch):
-    queries, ask = [], Router.ask
+    queries, ask = [], Router.run_query
 
     async def overloaded_once(router, sent):
         queries.append(sent)
@@ -168,7 +168,7 @@ def test_reads_go_to_the_primary_and_are_retried(monkeypatch):
             raise raylite.Overloaded("the host is full", 1)
         return await ask(router, sent)
 
-    monkeypatch.setattr(Router, "ask", overloaded_once)
+    monkeypatch.setattr(Router, "run_query", overloaded_once)
     assert len(query("tenant-a", "SELECT 1")) == 1
     assert [one.primary for one in queries] == [True, True]
 

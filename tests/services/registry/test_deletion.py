@@ -14,7 +14,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import NotPrimary
 
 
@@ -36,7 +36,7 @@ def test_a_dropped_database_stays_dropped_through_restarts_and_late_messages(tmp
             await system.end(f"follower:{index}")
             follower = system.start_follower(index)
             member = system.members.current[index]
-            late: list[m.ToFollower] = [
+            late: list[m.FollowerRequest] = [
                 m.Join(system.database_id),
                 m.Bootstrap(system.database_id, member.incarnation, system.members),
                 m.Promise(system.database_id, member.incarnation, 1, 99, "dir"),
@@ -59,7 +59,7 @@ def test_a_replica_of_an_earlier_database_of_that_name_gets_nothing_of_this_one(
     async def case(system: LocalSystem) -> None:
         follower = system.surroundings.services["follower:0"]
         connection = await follower.dial(PRIMARY, lambda connection, payload: None)
-        earlier = m.Follow("another", "replica:shop:weur", "weur", origin("another"), 0)
+        earlier = m.Follow("another", "replica:shop:weur", "weur", initial_bookmark("another"), 0)
         with pytest.raises(NotPrimary):
             await connection.call(earlier, 2)
         connection.close()
@@ -70,11 +70,11 @@ def test_a_replica_of_an_earlier_database_of_that_name_gets_nothing_of_this_one(
 @contextlib.contextmanager
 def holding(path: Path) -> Generator[None]:
     """As a process does that uses the copy there."""
-    directory = DatabaseDirectory.claim(path, 0)
+    directory = DatabaseDirectory.create_and_lock(path, 0)
     try:
         yield
     finally:
-        directory.release()
+        directory.unlock()
 
 
 def test_a_copy_in_use_is_left_alone_until_it_is_free(tmp_path: Path) -> None:

@@ -19,14 +19,14 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.core import messages as m
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.lifecycle import waking
-from raylite.actors.registry.placement.start_queue import STARTS_PER_NODE
+from raylite.actors.registry.placement.start_queue import CONCURRENT_STARTS_PER_NODE
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.policies import limits
 from raylite.policies.errors import NotPrimary, Unreachable
 from raylite.policies.features.transfer import CloseTransfer, OpenExport
 from raylite.policies.query import Mode, Query, Statement
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import REGISTRY
+from raylite.policies.system import REGISTRY_ACTOR_NAME
 
 ACTORS = ["primary:a", *(f"replica:a:{region}" for region in ("apac", "enam", "weur"))]
 
@@ -37,7 +37,7 @@ def killed(world: World) -> list[str]:
 
 def hibernating(world: World) -> None:
     """All actors say that they serve, and have been idle for a minute, which is enough."""
-    world.now._hibernation.seconds = 60.0
+    world.now._hibernator.hibernate_after_seconds = 60.0
     world.cluster.state, world.cluster.idle_seconds = "open", 60.0
 
 
@@ -48,17 +48,17 @@ async def id_of(world: World, name: str) -> str:
 def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         entry = await world.now.create("a", "weur", "enam", "auto")
-        assert entry.asleep
+        assert entry.is_hibernating
         assert entry.members is not None
         world.cluster.done[:] = [one for one in world.cluster.done if one[0] != "survey"]
         assert (world.cluster.done, world.cluster.table.routes) == ([], {})
         overview = await world.now.overview()
-        assert (overview.asleep, overview.tolerated_nodes) == (1, 2)
+        assert (overview.hibernating_database_count, overview.tolerated_node_losses) == (1, 2)
         assert not set(ACTORS) & set(overview.actors)
         world.cluster.up.clear()
         woken = await world.now.wake("a")
-        assert not woken.asleep
-        assert not await world.now.report_lost("replica:a:weur"), "it waits for its primary"
+        assert not woken.is_hibernating
+        assert not await world.now.report_unresponsive_replica("replica:a:weur"), "it waits for its primary"
         assert [one[:2] for one in world.cluster.done] == [("primary", "a")]
         world.cluster.up.set()
 
@@ -71,13 +71,13 @@ def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: 
         started = len(world.cluster.done)
         await world.now.wake("a")
         assert len(world.cluster.done) == started  # what is awake is left alone
-        assert (await world.now.overview()).asleep == 0
+        assert (await world.now.overview()).hibernating_database_count == 0
 
     run(tmp_path, case)
 
 
 def at_once(world: World) -> int:
-    return STARTS_PER_NODE * len(world.cluster.alive)
+    return CONCURRENT_STARTS_PER_NODE * len(world.cluster.alive)
 
 
 async def create_many(world: World) -> list[str]:
@@ -112,12 +112,12 @@ def test_who_waits_long_to_be_woken_is_told_so_and_can_ask_again(
         *others, last = await create_many(world)
         world.cluster.up.clear()
         await asyncio.gather(*(world.now.wake(name) for name in others[: at_once(world)]))
-        monkeypatch.setattr(waking, "_WAIT_SECONDS", 0.2)
+        monkeypatch.setattr(waking, "_WAKE_WAIT_SECONDS", 0.2)
         with pytest.raises(Unreachable, match="the database is waking"):
             await world.now.wake(last)
         monkeypatch.undo()
         world.cluster.up.set()
-        assert not (await world.now.wake(last)).asleep
+        assert not (await world.now.wake(last)).is_hibernating
 
     run(tmp_path, case)
 
@@ -132,7 +132,7 @@ def test_an_idle_database_is_settled_then_its_actors_end_and_routers_are_told(tm
         assert (done[0], sorted(killed(world))) == (("quiesce", "primary:a"), ACTORS)
         assert list(world.cluster.table.routes) == ["b"]
         asleep = await world.now.lookup("a")
-        assert (asleep.asleep, asleep.members) == (True, world.cluster.settles)
+        assert (asleep.is_hibernating, asleep.members) == (True, world.cluster.settles)
         await world.now.record_members(
             asleep.database_id, Members((Member("follower:0", "of a former primary"),))
         )
@@ -152,7 +152,7 @@ def test_what_is_in_use_or_not_safe_stays_awake(tmp_path: Path, why: str) -> Non
         assert not await world.now.hibernate_if_idle(
             "0" * 32 if why == "it is unknown" else await id_of(world, "a")
         )
-        assert (killed(world), (await world.now.lookup("a")).asleep) == ([], False)
+        assert (killed(world), (await world.now.lookup("a")).is_hibernating) == ([], False)
 
     run(tmp_path, case)
 
@@ -170,16 +170,16 @@ def test_a_registry_that_dies_before_it_ends_the_actors_leaves_nobody_awake(tmp_
         world.cluster.on_kill = dies
         with pytest.raises(Unreachable):
             await world.now.hibernate_if_idle(await id_of(world, "a"))
-        await world.system.end(REGISTRY)
+        await world.system.end(REGISTRY_ACTOR_NAME)
         del world.cluster.on_kill
         world.cluster.done.clear()
         world.registry()
         await world.now.ready()
-        assert not await world.now.report_missing("a")
+        assert not await world.now.report_primary_missing("a")
         assert sorted(killed(world)) == ACTORS
         assert not any(one[0] in ("primary", "replica") for one in world.cluster.done)
-        assert await world.now.report_silent([await id_of(world, "a"), "gone"]) == ("gone",)
-        assert not await world.now.report_lost("replica:a:weur")
+        assert await world.now.report_unresponsive_primaries([await id_of(world, "a"), "gone"]) == ("gone",)
+        assert not await world.now.report_unresponsive_replica("replica:a:weur")
         await world.now.wake("a")
         assert ("primary", "a", "", False) in world.cluster.done
 
@@ -208,7 +208,7 @@ def test_a_deleted_database_that_was_asleep_leaves_its_name_free(tmp_path: Path)
         await world.now.delete("a")
         second = await world.now.create("a", "weur", "enam", "auto")
         assert first.database_id != second.database_id
-        assert second.asleep
+        assert second.is_hibernating
 
     run(tmp_path, case)
 
@@ -218,15 +218,15 @@ def test_whatever_is_under_way_is_no_idleness_however_long_it_takes() -> None:
     idleness = IdleTimer(lambda: now)
     query = Query("0123456789abcdef", Mode.RUN, (Statement("SELECT 1"),), "", 10.0)
     now = 105.0
-    assert idleness.seconds == 5
-    with idleness.ended(query), idleness.ended(query):
+    assert idleness.idle_seconds == 5
+    with idleness.track_query(query), idleness.track_query(query):
         now = 200.0
-        assert idleness.seconds == 0
-    assert idleness.seconds == 0
+        assert idleness.idle_seconds == 0
+    assert idleness.idle_seconds == 0
     now = 203.0
-    assert idleness.seconds == 3
-    idleness.end()
-    assert idleness.seconds == 0
+    assert idleness.idle_seconds == 3
+    idleness.reset()
+    assert idleness.idle_seconds == 0
 
 
 # A primary
@@ -238,7 +238,7 @@ def with_primary(
     async def main() -> None:
         system = LocalSystem(directory)
         cold = str(directory / "cold")
-        marker.claim(open_store(cold), marker.OwnerMarker("system"))
+        marker.claim_store(open_store(cold), marker.OwnerMarker("system"))
         system.settings = msgspec.structs.replace(system.settings, hibernate_seconds=seconds, cold=cold)
         await system.start()
         try:
@@ -279,7 +279,7 @@ def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_t
 def test_one_that_settled_and_is_not_ended_starts_anew(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "QUIESCED_RESTART_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "RESTART_AFTER_QUIESCE_SECONDS", 0.2)
 
     async def case(system: LocalSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (a)")
@@ -303,7 +303,7 @@ def test_one_that_settled_and_is_not_ended_starts_anew(
 def test_without_a_time_a_primary_never_asks_for_rest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "QUIESCED_RESTART_SECONDS", 0.01)
+    monkeypatch.setattr(limits, "RESTART_AFTER_QUIESCE_SECONDS", 0.01)
 
     async def case(system: LocalSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (a)")
@@ -318,9 +318,9 @@ def test_primary_with_an_open_export_is_not_idle(tmp_path):
         await system.query(PRIMARY, "SELECT 1")
         idleness = system.surroundings.services[PRIMARY].idleness
         opened = await system.ask(PRIMARY, OpenExport(system.database_id, "", 30.0))
-        assert idleness.seconds == 0
-        await system.ask(PRIMARY, CloseTransfer(opened.transfer))
-        assert idleness.seconds > 0
+        assert idleness.idle_seconds == 0
+        await system.ask(PRIMARY, CloseTransfer(opened.transfer_id))
+        assert idleness.idle_seconds > 0
 
     run_system(tmp_path, case)
 

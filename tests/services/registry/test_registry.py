@@ -15,14 +15,14 @@ from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.ports.cluster import ActorProcessState
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
-from raylite.actors.registry.overview import find_log_holders
+from raylite.actors.registry.overview import find_followers_holding_logs
 from raylite.actors.registry.registry import Registry
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import Config
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, InvalidName, Unreachable
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import REGISTRY, FollowerSite, Node, PrimaryConfig
+from raylite.policies.system import REGISTRY_ACTOR_NAME, FollowerLocation, Node, PrimaryConfig
 
 NODES = [Node(str(number), ("enam", "weur", "apac")[number % 3]) for number in range(6)]
 
@@ -40,12 +40,12 @@ class EventfulCluster(FakeCluster):
     on_look: Event = staticmethod(nothing)
     on_kill: Event = staticmethod(nothing)
 
-    async def whereabouts(self, actor: str) -> ActorProcessState:
+    async def actor_process_state(self, actor: str) -> ActorProcessState:
         await self.on_look(actor)
-        return await super().whereabouts(actor)
+        return await super().actor_process_state(actor)
 
-    async def kill(self, actor: str) -> None:
-        await super().kill(actor)
+    async def kill_actor(self, actor: str) -> None:
+        await super().kill_actor(actor)
         await self.on_kill(actor)
 
 
@@ -57,7 +57,7 @@ class World:
         self.system.settings = msgspec.structs.replace(
             self.system.settings, config=Config(placement="dedicated")
         )
-        self.sites = [FollowerSite(f"follower:{node.id}", node.id, node.region) for node in NODES]
+        self.sites = [FollowerLocation(f"follower:{node.id}", node.id, node.region) for node in NODES]
 
     async def start(self) -> None:
         await self.system.start()
@@ -71,18 +71,18 @@ class World:
             system.database_id, "_registry", system.members, "enam", str(system.directory / directory)
         )
         made = Registry(config, system.settings, system.surroundings, self.cluster, self.sites)
-        system.surroundings.services[REGISTRY] = made
+        system.surroundings.services[REGISTRY_ACTOR_NAME] = made
         return made
 
     @property
     def now(self) -> Registry:
-        found = self.system.surroundings.services[REGISTRY]
+        found = self.system.surroundings.services[REGISTRY_ACTOR_NAME]
         assert isinstance(found, Registry)
         return found
 
     async def survey(self) -> None:
         """Have the registry notice a change of nodes."""
-        await self.now._surveyor.serving_nodes()
+        await self.now._node_surveyor.nodes_for_actors()
 
     def starts(self, replica: str) -> int:
         return [one[:2] for one in self.cluster.done].count(("replica", replica))
@@ -147,7 +147,7 @@ def test_it_waits_for_followers_that_are_soon_back(tmp_path: Path) -> None:
         await world.create("a")
         for number in range(3):
             await world.system.end(f"follower:{number}")
-        await asyncio.sleep(limits.PEER_SILENCE_SECONDS + 0.1)
+        await asyncio.sleep(limits.PEER_UNRESPONSIVE_SECONDS + 0.1)
         asked = asyncio.create_task(world.now.lookup("a"))
         await asyncio.sleep(0.5)
         assert not asked.done()
@@ -166,7 +166,7 @@ def test_without_a_quorum_it_still_says_who_should_be_there(tmp_path: Path) -> N
         before = await world.now.overview()
         for number in range(3):
             await world.system.end(f"follower:{number}")
-        await asyncio.sleep(limits.PEER_SILENCE_SECONDS + 0.1)
+        await asyncio.sleep(limits.PEER_UNRESPONSIVE_SECONDS + 0.1)
         found = await world.now.overview()
         assert found.actors == before.actors
         assert "primary:a" in found.actors
@@ -188,13 +188,13 @@ def test_a_follower_is_told_to_let_go_only_of_databases_that_others_hold(tmp_pat
 def test_what_may_still_be_lost_is_said_of_followers_that_hold_what_they_should(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "REJOIN_SECONDS", 600.0)
+    monkeypatch.setattr(limits, "FOLLOWER_REJOIN_DELAY_SECONDS", 600.0)
 
     async def case(world: World) -> None:
         await world.create("a")
         losses: list[int] = []
         for number in range(3):
-            losses.append((await world.now.overview()).tolerated_nodes)
+            losses.append((await world.now.overview()).tolerated_node_losses)
             await world.system.end(f"follower:{number}")
             (tmp_path / f"follower-{number}").rename(tmp_path / f"lost-{number}")
             world.system.start_follower(number)  # with an empty disk
@@ -211,7 +211,7 @@ def test_a_database_whose_creation_was_cut_off_is_none_that_may_be_lost(tmp_path
             await world.create("a")
         for number in range(2):
             world.system.start_follower(number)
-        assert (await world.now.overview()).tolerated_nodes == 2
+        assert (await world.now.overview()).tolerated_node_losses == 2
 
     run(tmp_path, case)
 
@@ -222,7 +222,9 @@ def test_who_the_members_are_is_what_the_log_says_whatever_was_noted(tmp_path: P
         first, *others = members.current
         noted = Members((Member(first.follower, "another"), *others))
         everybody = {one.follower for one in members.current}
-        assert await find_log_holders(world.now.primary.dial, {database: noted}) == {database: everybody}
+        assert await find_followers_holding_logs(world.now.primary.dial, {database: noted}) == {
+            database: everybody
+        }
 
     run(tmp_path, case)
 
@@ -231,7 +233,7 @@ def test_a_database_whose_actors_do_not_start_holds_no_other_up_and_is_tried_aga
     async def case(world: World) -> None:
         await world.create("a")
         await world.create("b")
-        await world.system.end(REGISTRY)
+        await world.system.end(REGISTRY_ACTOR_NAME)
         world.cluster.done.clear()
         world.cluster.failing.add("a")
         world.registry()
@@ -276,7 +278,7 @@ def test_a_later_registrys_tables_are_newer_than_all_of_an_earlier_one(tmp_path:
         for number in range(3):
             await world.create(f"a{number}")
         first = world.cluster.table.version
-        await world.system.end(REGISTRY)
+        await world.system.end(REGISTRY_ACTOR_NAME)
         world.registry()
         await world.now.publish()
         assert world.cluster.table.version >> 32 > first >> 32
@@ -304,7 +306,9 @@ def test_followers_are_told_which_databases_there_are_not(tmp_path: Path) -> Non
         await world.create("a")
         entry = await world.now.lookup("a")
         own = world.system.database_id
-        assert await world.now.report_silent([entry.database_id, own, "deleted"]) == ("deleted",)
+        assert await world.now.report_unresponsive_primaries([entry.database_id, own, "deleted"]) == (
+            "deleted",
+        )
         assert ("kill", "primary:a") in world.cluster.done
 
     run(tmp_path, case)
@@ -313,8 +317,8 @@ def test_followers_are_told_which_databases_there_are_not(tmp_path: Path) -> Non
 def test_a_lost_replica_is_replaced_if_there_should_be_one(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
-        assert await world.now.report_lost("replica:a:weur")
-        assert not await world.now.report_lost("replica:a:oc")
+        assert await world.now.report_unresponsive_replica("replica:a:weur")
+        assert not await world.now.report_unresponsive_replica("replica:a:oc")
         assert world.cluster.done[-1] == ("replica", "replica:a:weur", "1", False)
 
     run(tmp_path, case)
@@ -327,16 +331,16 @@ def test_a_region_whose_first_node_comes_later_gets_a_replica_of_what_wants_one_
         await world.create("a")
         for name, replication in (("asleep", "auto"), ("near", "weur"), ("both", "weur,oc")):
             await world.now.create(name, "", "enam", replication)
-        assert (await world.now.lookup("a")).replicas == ("apac", "enam", "weur")
+        assert (await world.now.lookup("a")).replica_regions == ("apac", "enam", "weur")
         world.cluster.alive.append(Node("late", "oc"))
-        world.now._periodic_checks._survey_wakeup.set()  # pyright: ignore[reportPrivateUsage]
+        world.now._periodic_checks._node_check_wakeup.set()  # pyright: ignore[reportPrivateUsage]
 
         async def routed() -> bool:
             return "oc" in [one.region for one in world.cluster.table.routes["a"].replicas]
 
         await until(routed)
         assert world.starts("replica:a:oc") == 1
-        found = {one.name: one.replicas for one in await world.now.databases()}
+        found = {one.name: one.replica_regions for one in await world.now.databases()}
         everywhere = ("apac", "enam", "oc", "weur")
         assert found == {"a": everywhere, "asleep": everywhere, "near": ("weur",), "both": ("oc", "weur")}
 
@@ -345,27 +349,27 @@ def test_a_region_whose_first_node_comes_later_gets_a_replica_of_what_wants_one_
 
 def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_path: Path) -> None:
     async def case(world: World) -> None:
-        await world.system.end(REGISTRY)
+        await world.system.end(REGISTRY_ACTOR_NAME)
         world.sites = [msgspec.structs.replace(one, node="0") for one in world.sites[:5]]
         del world.cluster.alive[1:]
         await world.registry("another").ready()
         await world.now.create("a", "", "enam", "auto")
-        assert (await world.now.overview()).tolerated_nodes == 0
-        assert await world.now.crowded() == {}
+        assert (await world.now.overview()).tolerated_node_losses == 0
+        assert await world.now.find_colocated_followers() == {}
         for number in (6, 7):
             world.system.start_follower(number)
         world.cluster.alive += [Node(str(number), "weur") for number in (5, 6, 7)]
-        world.now._periodic_checks._survey_wakeup.set()  # pyright: ignore[reportPrivateUsage]
+        world.now._periodic_checks._node_check_wakeup.set()  # pyright: ignore[reportPrivateUsage]
 
         async def has_room() -> bool:
-            return (await world.now.overview()).crowded
+            return (await world.now.overview()).followers_share_nodes
 
         await until(has_room)
         leave = ("follower:4", "follower:3", "follower:2")
-        assert await world.now.crowded() == {"a": leave, "_registry": leave}
+        assert await world.now.find_colocated_followers() == {"a": leave, "_registry": leave}
         came = [await world.now.replace_follower(one) for one in leave]
         assert sorted(came) == ["follower:5", "follower:6", "follower:7"]
-        assert await world.now.crowded() == {"a": leave}
+        assert await world.now.find_colocated_followers() == {"a": leave}
 
     run(tmp_path, case)
 
@@ -374,15 +378,15 @@ def test_where_replicas_are_can_be_changed_awake_and_asleep(tmp_path: Path) -> N
     async def case(world: World) -> None:
         await world.create("a")
         entry = await world.now.replicate("a", "weur,oc")
-        assert (entry.replication, entry.replicas) == ("weur,oc", ("weur",))
+        assert (entry.replication, entry.replica_regions) == ("weur,oc", ("weur",))
         ended = {one[1] for one in world.cluster.done if one[0] == "kill"}
         assert ended == {"replica:a:enam", "replica:a:apac"}
         assert [one.region for one in world.cluster.table.routes["a"].replicas] == ["weur"]
         before = len(world.cluster.done)
-        assert (await world.now.replicate("a", "auto")).replicas == ("apac", "enam", "weur")
+        assert (await world.now.replicate("a", "auto")).replica_regions == ("apac", "enam", "weur")
         assert ("replica", "replica:a:apac", "", False) in world.cluster.done[before:]
         sleeping = await world.now.create("b", "", "enam", "auto")
-        assert (await world.now.replicate("b", "disabled")).replicas == ()
+        assert (await world.now.replicate("b", "disabled")).replica_regions == ()
         assert not [one for one in world.cluster.done if one[1:2] == ("replica:b:weur",) and one[0] != "kill"]
         assert (await world.now.lookup(sleeping.database_id)).replication == "disabled"
         with pytest.raises(InvalidName):
@@ -406,7 +410,11 @@ def test_a_name_that_is_given_away_meanwhile_is_not_touched(tmp_path: Path, miss
 
         await world.create("a")
         world.cluster.on_look = delete
-        report = world.now.report_missing("a") if missed == "primary:a" else world.now.report_lost(missed)
+        report = (
+            world.now.report_primary_missing("a")
+            if missed == "primary:a"
+            else world.now.report_unresponsive_replica(missed)
+        )
         with pytest.raises(DatabaseNotFound):
             await report
         assert world.cluster.done == []
@@ -466,7 +474,7 @@ def test_a_deletion_waits_for_a_replacement_and_ends_whom_that_started(tmp_path:
 
         await world.create("a")
         world.cluster.on_kill = delete
-        assert await world.now.report_missing("a")
+        assert await world.now.report_primary_missing("a")
         await asyncio.gather(*deletions)
         started = world.cluster.done.index(("primary", "a", "1", False))
         assert ("kill", "primary:a") in world.cluster.done[started:]
@@ -484,7 +492,7 @@ def test_deletion_waits_for_the_completion_of_a_half_created_database(
             await world.create("a")
         world.cluster.alive = list(NODES)
         (first,) = await world.now.databases()
-        join, deletions = LogBootstrapper.join, []
+        join, deletions = LogBootstrapper.choose_and_join_followers, []
 
         async def joined_late(bootstrapper: LogBootstrapper, entry: DatabaseEntry) -> Members:
             monkeypatch.undo()
@@ -494,7 +502,7 @@ def test_deletion_waits_for_the_completion_of_a_half_created_database(
             assert not done
             return members
 
-        monkeypatch.setattr(LogBootstrapper, "join", joined_late)
+        monkeypatch.setattr(LogBootstrapper, "choose_and_join_followers", joined_late)
         assert (await world.now.lookup("a")).database_id == first.database_id
         await asyncio.gather(*deletions)
         await world.create("a")
@@ -508,6 +516,6 @@ def test_deletion_waits_for_the_completion_of_a_half_created_database(
 def test_a_registry_can_be_ended_the_moment_that_it_is_open(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         async with asyncio.timeout(20):
-            await world.system.end(REGISTRY)
+            await world.system.end(REGISTRY_ACTOR_NAME)
 
     run(tmp_path, case)

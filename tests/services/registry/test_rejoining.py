@@ -11,14 +11,14 @@ import pytest
 from tests.services.local_system import LocalSystem
 
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.overview import find_log_holders
+from raylite.actors.registry.overview import find_followers_holding_logs
 from raylite.policies import limits
 
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "REJOIN_SECONDS", 0.2)
-    monkeypatch.setattr(limits, "MEMBER_LOOKUP_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "FOLLOWER_REJOIN_DELAY_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "MEMBER_LOOKUP_DELAY_SECONDS", 0.2)
 
 
 def run(directory: Path, case: Callable[[LocalSystem, Primary], Awaitable[None]]) -> None:
@@ -50,7 +50,7 @@ async def rejoined(system: LocalSystem, primary: Primary, index: int) -> None:
             assert primary.replicator is not None
             members = primary.replicator.core.members
             names = [one.follower for one in members.current]
-            if before not in members.all_members and not members.following and before.follower in names:
+            if before not in members.all_members and not members.incoming and before.follower in names:
                 system.members = members
                 return
             await asyncio.sleep(0.02)
@@ -96,7 +96,7 @@ def test_after_all_have_joined_anew_a_primary_that_was_told_of_the_first_members
             await lose_disk(system, index)
             await rejoined(system, primary, index)
         database = system.database_id
-        assert len((await find_log_holders(primary.dial, {database: first}))[database]) == 5
+        assert len((await find_followers_holding_logs(primary.dial, {database: first}))[database]) == 5
         system.members = first
         await system.end("primary:shop")
         system.forget_connections()

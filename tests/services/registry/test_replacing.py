@@ -25,8 +25,8 @@ Case = Callable[[LocalSystem, Primary], Awaitable[None]]
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FOLLOWER_GONE_SECONDS", 0.5)
-    monkeypatch.setattr(limits, "REJOIN_SECONDS", 0.2)
-    monkeypatch.setattr(limits, "MEMBER_LOOKUP_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "FOLLOWER_REJOIN_DELAY_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "MEMBER_LOOKUP_DELAY_SECONDS", 0.2)
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def run(directory: Path, case: Case, followers: int = 7) -> None:
 
 def members_of(primary: Primary) -> tuple[Member, ...]:
     members = primary.replicator.core.members if primary.replicator else Members(())
-    return () if members.following else members.current
+    return () if members.incoming else members.current
 
 
 def names(primary: Primary) -> set[str]:
@@ -255,10 +255,10 @@ def test_two_that_are_lost_at_once_do_not_end_one_anothers_change(
 ) -> None:
     """One is gone for good, the other has lost its disk: each began its change anew while the other's was under way."""
     changes = list[tuple[Member, ...]]()
-    change = MembershipChange.change
+    change = MembershipChange.start
 
     def noted(self: MembershipChange, following: tuple[Member, ...], now: float) -> Sequence[object]:
-        if following != self.target:
+        if following != self.target_members:
             changes.append(following)
         return change(self, following, now)
 
@@ -273,7 +273,7 @@ def test_two_that_are_lost_at_once_do_not_end_one_anothers_change(
         await replaced(primary, 4)
         assert len(names(primary)) == 5
 
-    monkeypatch.setattr(MembershipChange, "change", noted)
+    monkeypatch.setattr(MembershipChange, "start", noted)
     run(tmp_path, case)
     assert len(changes) <= 4, "a newcomer for each, and for each that was not the first choice another"
 

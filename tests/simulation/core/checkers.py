@@ -92,14 +92,14 @@ class Checkers:
         chunk = made[-1].chunk
         if previous not in self.entries:
             previous = next((one for one in self.entries if one.digest == previous.digest), self.start)
-        members = chunk.members or self.entries[previous].members
+        members = chunk.new_members or self.entries[previous].members
         write, pages = (operation.write, operation.pages) if operation else (0, ())
         self.entries[chunk.position] = Entry(chunk.position, previous, members, write, pages)
         if write:
             former = self.written.setdefault(write, chunk.position)
             if not self.is_safe(former):
                 self.written[write] = chunk.position
-        if chunk.members and not chunk.members.following:
+        if chunk.new_members and not chunk.new_members.incoming:
             self._narrow(chunk.position)
 
     def _narrow(self, position: Bookmark) -> None:
@@ -113,7 +113,7 @@ class Checkers:
         while not self.is_safe(one):
             between.append(one)
             one = self.entries[one].previous
-        if self.entries[one].members.following == members.current:
+        if self.entries[one].members.incoming == members.current:
             for one in between:
                 self.entries[one] = msgspec.structs.replace(self.entries[one], members=members)
                 self._judge(one)
@@ -122,7 +122,7 @@ class Checkers:
         """A follower has these on disk."""
         for record in records:
             change = record.change
-            if not isinstance(change, StoreChunk) or not change.chunk.last:
+            if not isinstance(change, StoreChunk) or not change.chunk.is_last_in_entry:
                 continue
             if change.chunk.position.epoch == record.epoch:
                 self._vote(incarnation, change.chunk.position)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from tests.simulation.core.copies import DatabaseFile
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, decode_header, encoded_outcomes_of
+from raylite.actors.core.chunk import Chunk, decode_header, encoded_write_outcomes
 from raylite.policies.bookmark import Bookmark
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ class Cold:
 
     def put(self, after: Bookmark, chunks: Sequence[tuple[Chunk, bytes]]) -> None:
         """Takes what follows `after`, unless another primary was first."""
-        while chunks and not chunks[-1][0].last:
+        while chunks and not chunks[-1][0].is_last_in_entry:
             chunks = chunks[:-1]
         if after == self.held and chunks:
             self._chunks += chunks
@@ -48,8 +48,10 @@ class Cold:
             if until is not None and chunk.position.sequence > until.sequence:
                 break
             file.write(encoded)
-            keys.add(chunk.position.sequence, encoded_outcomes_of(decode_header(encoded)[0]))
-            if chunk.last:
+            keys.add_encoded_outcomes(
+                chunk.position.sequence, encoded_write_outcomes(decode_header(encoded)[0])
+            )
+            if chunk.is_last_in_entry:
                 file.reach(chunk.position, keys)
 
 
@@ -67,13 +69,13 @@ class Archiving:
     def _read(self) -> None:
         leader = self._primary.core.leader
         assert leader is not None, "it begins once the primary is open"
-        if leader.matching_followers:
-            source = self._cold.random.choice(leader.matching_followers)
-            take = partial(self._take, leader.window.start)
+        if leader.followers_with_matching_log:
+            source = self._cold.random.choice(leader.followers_with_matching_log)
+            take = partial(self._take, leader.chunk_window.start_position)
             self._primary.outgoing.read(source, self._cold.held, take)
         self._again()
 
-    def _take(self, agreed: Bookmark, reply: m.FromFollower) -> None:
+    def _take(self, agreed: Bookmark, reply: m.FollowerReply) -> None:
         primary, leader = self._primary, self._primary.core.leader
         if not isinstance(reply, m.Chunks) or leader is None:
             return
@@ -81,7 +83,7 @@ class Archiving:
         committed = [
             (chunk, encoded)
             for chunk, encoded in zip(chunks, reply.chunks, strict=True)
-            if leader.has_committed(chunk.position, agreed)
+            if leader.is_position_committed(chunk.position, agreed)
         ]
         self._cold.put(reply.after, committed)
         primary.after(0.1 * self._cold.random.random(), partial(self._compact, self._cold.held))

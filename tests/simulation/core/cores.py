@@ -13,10 +13,10 @@ from tests.simulation.core.primaries import Primary
 from tests.simulation.core.sessions import Session
 
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.chunk import describe as describe_one
+from raylite.actors.core.chunk import parse_chunk_metadata as describe_one
 from raylite.actors.core.follower import FollowerLog
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.core.primary import PrimaryCore
+from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.replica import ReplicaLog
 from raylite.policies.bookmark import Bookmark
 
@@ -31,14 +31,14 @@ def describe(previous: Bookmark, encoded: Sequence[bytes]) -> list[Chunk]:
 
 
 _describe = lru_cache(2000)(describe_one)
-"""Every follower and replica of a run describes the same chunks, and production's `describe` has no state."""
+"""Every follower and replica of a run describes the same chunks, and `parse_chunk_metadata` has no state."""
 
 
 class Cores(msgspec.Struct, frozen=True):
     """The parts that a defect may be put into, by a subclass of one of them."""
 
     follower: type[FollowerLog] = FollowerLog
-    primary: type[PrimaryCore] = PrimaryCore
+    primary: type[PrimaryStateMachine] = PrimaryStateMachine
     replica: type[ReplicaLog] = ReplicaLog
     describe: Describe = describe
     follower_process: type[FollowerProcess] = FollowerProcess

@@ -11,28 +11,28 @@ import msgspec
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.log_effects import (
-    Store,
-    StoreBase,
-    StoreBootstrap,
     StoreChunk,
-    StoreCommitted,
-    StoreDiscarded,
-    StoreDropped,
-    StorePromise,
-    StoreTruncate,
+    StoreCommitPosition,
+    StoreDatabaseDeleted,
+    StoreEffect,
+    StoreInitialMembers,
+    StoreLogBase,
+    StoreLogDiscarded,
+    StoreLogTruncation,
+    StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogBase, LogIndex
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.quorum import Members
 
 
-class StoreJoined(msgspec.Struct, frozen=True):
+class StoreFollowerJoined(msgspec.Struct, frozen=True):
     """Write that the database was joined, with an empty log."""
 
     incarnation: str
 
 
-Change = StoreJoined | Store
+Change = StoreFollowerJoined | StoreEffect
 
 
 class Full(enum.Enum):
@@ -70,7 +70,7 @@ class Disk:
         self.full = Full.NOTHING
         self._random = random
 
-    def refuses(self, message: m.ToFollower, promised: int) -> bool:
+    def refuses(self, message: m.FollowerRequest, promised: int) -> bool:
         """Return whether there is no space for what this request may write, given the highest promised epoch."""
         match message:
             case m.InspectLog() | m.ReadChunks():
@@ -87,7 +87,7 @@ class Disk:
         self.records.append(Record(change, epoch))
         if isinstance(change, StoreChunk):
             self.encoded[change.chunk.position] = change.encoded
-        if not isinstance(change, StoreCommitted):
+        if not isinstance(change, StoreCommitPosition):
             self.wanted = len(self.records)
 
     def sync(self, end: int) -> Sequence[Record]:
@@ -112,7 +112,7 @@ class Disk:
         """What a start finds; None if the database was never joined."""
         found: Recovered | None = None
         for record in self.records:
-            if isinstance(record.change, StoreJoined):
+            if isinstance(record.change, StoreFollowerJoined):
                 found = Recovered(self.database, record.change.incarnation)
             elif found is not None:
                 found.apply(record.change)
@@ -124,7 +124,7 @@ class Recovered:
 
     def __init__(self, database: str, incarnation: str) -> None:
         self.incarnation = incarnation
-        self.base = self.committed = origin(database)
+        self.base = self.committed = initial_bookmark(database)
         self.members: Members | None = None
         self.epochs: tuple[tuple[int, int], ...] = ()
         self.base_us = 0
@@ -137,19 +137,19 @@ class Recovered:
         match change:
             case StoreChunk(chunk, _):
                 self.chunks.append(chunk)
-            case StorePromise(epoch):
+            case StorePromisedEpoch(epoch):
                 self.promised = epoch
-            case StoreTruncate(position):
+            case StoreLogTruncation(position):
                 self._truncate(position)
-            case StoreCommitted(committed):
+            case StoreCommitPosition(committed):
                 self.committed = committed
-            case StoreBootstrap(members):
+            case StoreInitialMembers(members):
                 self.members = members
-            case StoreBase(base):
+            case StoreLogBase(base):
                 self._start_after(base)
-            case StoreDiscarded():
+            case StoreLogDiscarded():
                 self.discarded = True
-            case StoreJoined() | StoreDropped():
+            case StoreFollowerJoined() | StoreDatabaseDeleted():
                 pass  # no database is deleted here
 
     def _truncate(self, position: Bookmark) -> None:
@@ -160,7 +160,7 @@ class Recovered:
         positions = [chunk.position for chunk in self.chunks]
         self.chunks = self.chunks[positions.index(base.position) + 1 :] if base.position in positions else []
         self.base, self.members, self.epochs, self.base_us = (
-            base.position, base.members, base.epochs, base.time_us,
+            base.position, base.members, base.epoch_table, base.time_us,
         )  # fmt: skip
         self.committed = max(self.committed, base.position, key=lambda position: position.sequence)
 

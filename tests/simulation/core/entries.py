@@ -18,10 +18,10 @@ from raylite.actors.core.chunk import (
     encode,
     encode_members,
 )
-from raylite.actors.core.idempotency import encode_outcomes
+from raylite.actors.core.idempotency import encode_keyed_outcomes
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.query import KEY_BYTES
+from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
 from raylite.policies.quorum import Members
 
 PAGE_BYTES = 64
@@ -47,14 +47,15 @@ def content(write: int) -> bytes:
 
 def key(write: int) -> bytes:
     """The key that all attempts at a write share."""
-    return write.to_bytes(KEY_BYTES)
+    return write.to_bytes(IDEMPOTENCY_KEY_BYTES)
 
 
 def changes(encoded: bytes) -> Mapping[int, int]:
     """What a chunk changes: the write that made each of its pages."""
     _, pages = decode_pages(encoded)
     return {
-        number: int.from_bytes(one[:8]) for number, one in zip(pages.numbers, pages.contents, strict=True)
+        number: int.from_bytes(one[:8])
+        for number, one in zip(pages.page_numbers, pages.contents, strict=True)
     }
 
 
@@ -63,7 +64,7 @@ class Writer:
 
     def __init__(self, adopted: AdoptedLog, clock_us: Callable[[], int], describe: Describe) -> None:
         self.epoch, self.tail = adopted.epoch, adopted.tail
-        self._last_us = adopted.tail_us
+        self._last_us = adopted.tail_time_us
         self._clock_us, self._describe = clock_us, describe
 
     def empty(self) -> list[NewChunk]:
@@ -77,7 +78,7 @@ class Writer:
     def write(self, write: int, pages: Sequence[int], per_chunk: int) -> list[NewChunk]:
         """An entry of this write, with so many pages in a chunk."""
         parts = [pages[first : first + per_chunk] for first in range(0, len(pages), per_chunk)]
-        return self._entry(EntryKind.WRITE, encode_outcomes([key(write)]), parts, write)
+        return self._entry(EntryKind.WRITE, encode_keyed_outcomes([key(write)]), parts, write)
 
     def _entry(
         self, kind: EntryKind, extra: bytes, parts: Sequence[Sequence[int]], write: int

@@ -8,18 +8,18 @@ from functools import partial
 from typing import cast
 
 from tests.simulation.core.checkers import Checker, Checkers
-from tests.simulation.core.disk import Disk, Full, StoreJoined
+from tests.simulation.core.disk import Disk, Full, StoreFollowerJoined
 from tests.simulation.core.world import Action, Process, World
 
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
 from raylite.actors.core.log import StoredLog
-from raylite.actors.core.log_effects import StoreBase, StoreCommitted, StoreDiscarded
+from raylite.actors.core.log_effects import StoreCommitPosition, StoreLogBase, StoreLogDiscarded
 from raylite.actors.core.log_index import LogIndex
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 
-Answer = Callable[[m.FromFollower], None]
+Answer = Callable[[m.FollowerReply], None]
 
 
 class Follower:
@@ -84,7 +84,7 @@ class FollowerProcess(Process):
         """The incarnation, "" if there is none."""
         return self.log.incarnation if self.log else ""
 
-    def receive(self, message: m.ToFollower, answer: Answer) -> None:
+    def receive(self, message: m.FollowerRequest, answer: Answer) -> None:
         """Handles one request."""
         if isinstance(message, m.Join) and self.log is None:
             self._join(answer)
@@ -93,15 +93,15 @@ class FollowerProcess(Process):
         else:
             self._handle(self.log, message, answer)
 
-    def unknown(self, message: m.ToFollower, answer: Answer) -> None:
+    def unknown(self, message: m.FollowerRequest, answer: Answer) -> None:
         """An empty disk knows nothing."""
         answer(m.NoSuchLog(self.follower.database, getattr(message, "number", 0)))
 
     def start_log(self, incarnation: str) -> core.FollowerLog:
         """Joins the database with an empty log."""
         database = self.follower.database
-        self.disk.write(StoreJoined(incarnation), 0)
-        held = StoredLog(LogIndex(origin(database), None))
+        self.disk.write(StoreFollowerJoined(incarnation), 0)
+        held = StoredLog(LogIndex(initial_bookmark(database), None))
         self.log = self.follower.make_log(database, incarnation, held, started=self.now())
         return self.log
 
@@ -110,14 +110,14 @@ class FollowerProcess(Process):
         log = self.start_log(f"{self.name}.{self.follower.joins}")
         self._when_stored(partial(answer, m.Joined(log.database, log.incarnation)))
 
-    def _handle(self, log: core.FollowerLog, message: m.ToFollower, answer: Answer) -> None:
-        if self.disk.refuses(message, log.promised):
+    def _handle(self, log: core.FollowerLog, message: m.FollowerRequest, answer: Answer) -> None:
+        if self.disk.refuses(message, log.promised_epoch):
             refusal = core.disk_full_reply(message)
             if refusal is not None:
                 self._when_stored(partial(answer, refusal))
             return
         epoch = message.epoch if isinstance(message, m.Append) else 0
-        log.has_space = not self.disk.low
+        log.has_disk_space = not self.disk.low
         effects = log.receive(message, answer, self.now())
         self.carry_out(effects, epoch)
         if isinstance(message, m.Promise) and not effects:
@@ -144,9 +144,9 @@ class FollowerProcess(Process):
             match effect:
                 case core.SendReply(to, message):
                     self._when_stored(partial(cast(Answer, to), message))
-                case core.ReadUnindexed():
+                case core.ReadUnindexedChunks():
                     raise AssertionError("nothing was forgotten")
-                case core.ReadIndexed():
+                case core.ReadIndexedChunks():
                     self._when_stored(partial(self._load, effect))
                 case _:
                     self.disk.write(effect, epoch)
@@ -155,25 +155,37 @@ class FollowerProcess(Process):
 
     def _watch(self, change: core.Effect) -> None:
         checkers = self.follower.checkers
-        if isinstance(change, StoreCommitted):
+        if isinstance(change, StoreCommitPosition):
             checkers.follower_committed(change.committed, self.name)
-        elif isinstance(change, StoreBase):
+        elif isinstance(change, StoreLogBase):
             checkers.follower_committed(change.base.position, self.name)
-        elif isinstance(change, StoreDiscarded):
+        elif isinstance(change, StoreLogDiscarded):
             checkers.violated(Checker.KEPT, f"{self.name} discarded its log")
 
-    def _load(self, effect: core.ReadIndexed) -> None:
-        assert callable(effect.to), "a reply's address is whom to call"
+    def _load(self, effect: core.ReadIndexedChunks) -> None:
+        assert callable(effect.reply_to), "a reply's address is whom to call"
         data: list[bytes] = []
         for chunk in effect.chunks:
             if not self.holds(chunk.position):
                 break
             data.append(self.disk.encoded[chunk.position])
-        effect.to(m.Chunks(self.follower.database, effect.after, data, effect.tail, effect.committed))
+        effect.reply_to(
+            m.Chunks(
+                self.follower.database,
+                effect.after_position,
+                data,
+                effect.last_entry_position,
+                effect.commit_position,
+            )
+        )
 
     def holds(self, position: Bookmark) -> bool:
         """Return whether the log contains this position."""
-        return self.log is not None and not self.log.discarded and self.log.index.find(position) is not None
+        return (
+            self.log is not None
+            and not self.log.is_discarded_as_corrupt
+            and self.log.log_index.count_chunks_through(position) is not None
+        )
 
     # The disk
 

@@ -20,12 +20,12 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members, agreed
 
 
-def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryCore]:
+def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryStateMachine]:
     """A primary core whose leader is of this kind."""
 
-    class Led(primary.PrimaryCore):
+    class Led(primary.PrimaryStateMachine):
         def _make_leader(self, adopted: takeover.AdoptedLog, now: float) -> leader.Leader:
-            return kind(self.database, adopted, now, self._flow_limits)
+            return kind(self.database_id, adopted, now, self._flow_limits)
 
     return Led
 
@@ -39,9 +39,12 @@ class CountsSequences(leader.Leader):
     def _on_appended(
         self, peer: PeerProgress, reply: messages.Appended, now: float
     ) -> Sequence[leader.Effect]:
-        window, sequence = self.window, reply.position.sequence
-        if window.find(reply.position) is None and sequence >= window.start.sequence:
-            positions = [window.position(ordinal) for ordinal in range(window.first, window.end + 1)]
+        window, sequence = self.chunk_window, reply.position.sequence
+        if window.ordinal_after(reply.position) is None and sequence >= window.start_position.sequence:
+            positions = [
+                window.position_before(ordinal)
+                for ordinal in range(window.first_ordinal, window.end_ordinal + 1)
+            ]
             reached = [position for position in positions if position.sequence <= sequence][-1]
             reply = msgspec.structs.replace(reply, position=reached)
         return super()._on_appended(peer, reply, now)
@@ -51,14 +54,17 @@ class CountsOldEntries(leader.Leader):
     """Counts the adopted entries as committed once a quorum has them, and sends them alone to lagging peers."""
 
     def _make_catch_up(self) -> PeerCatchUp:
-        return SendsWhatWasAdopted(self.window, self.peers, self.commit_index, self._sender)
+        return SendsWhatWasAdopted(self.chunk_window, self.peers, self.commit_index, self._append_sender)
 
     def _on_appended(
         self, peer: PeerProgress, reply: messages.Appended, now: float
     ) -> Sequence[leader.Effect]:
         effects = super()._on_appended(peer, reply, now)
-        adopted, committed = self.window.start, self.commit_index.position
-        held = agreed(self.voters.members, self.voters.acked_ordinal) >= 0 and not self.window.first
+        adopted, committed = self.chunk_window.start_position, self.commit_index.position
+        held = (
+            agreed(self.voters.members, self.voters.acked_ordinal) >= 0
+            and not self.chunk_window.first_ordinal
+        )
         if not held or committed.sequence >= adopted.sequence:
             return effects
         self.commit_index.position = adopted
@@ -67,17 +73,19 @@ class CountsOldEntries(leader.Leader):
 
 class SendsWhatWasAdopted(PeerCatchUp):
     def is_in_leader_log(self, position: Bookmark, agreed: Bookmark) -> bool:
-        return position.sequence <= self._window.start.sequence
+        return position.sequence <= self._chunk_window.start_position.sequence
 
 
 class LeasedFromTheAnswer(leader.Leader):
     def _make_voters(self, members: Members, now: float) -> Voters:
-        return VotersLeasedFromTheAnswer(members, self.peers, self.window, now)
+        return VotersLeasedFromTheAnswer(members, self.peers, self.chunk_window, now)
 
 
 class VotersLeasedFromTheAnswer(Voters):
     def _make_peer(self, member: Member, now: float) -> PeerProgress:
-        return PeerLeasedFromTheAnswer(progress.follower_peer_id(member), member, self._window.start, now)
+        return PeerLeasedFromTheAnswer(
+            progress.follower_peer_id(member), member, self._chunk_window.start_position, now
+        )
 
 
 class PeerLeasedFromTheAnswer(PeerProgress):
@@ -92,12 +100,12 @@ class AsksOneSetOnly(leader.Leader):
     """Takes a majority of the newest set for a quorum, of the lease and of who answers."""
 
     def _make_voters(self, members: Members, now: float) -> Voters:
-        return VotersOfOneSet(members, self.peers, self.window, now)
+        return VotersOfOneSet(members, self.peers, self.chunk_window, now)
 
 
 class VotersOfOneSet(Voters):
     def _quorum_sets(self) -> Members:
-        return Members(self.members.following or self.members.current)
+        return Members(self.members.incoming or self.members.current)
 
 
 class EndsChangesEarly(leader.Leader):
@@ -108,81 +116,87 @@ class EndsChangesEarly(leader.Leader):
 
 
 class HastyMembership(leader.MembershipChange):
-    def committed(self) -> list[leader.ProposeMembers]:
+    def on_commit_advanced(self) -> list[leader.ProposeMembers]:
         self._uncommitted_entry_ordinal = (
-            0 if self._voters.members.following else self._uncommitted_entry_ordinal
+            0 if self._voters.members.incoming else self._uncommitted_entry_ordinal
         )
-        return super().committed()
+        return super().on_commit_advanced()
 
 
 class TalksMuch(leader.Leader):
     """A correct leader that sends a heartbeat before chunks, and an uncapped commit position to every peer."""
 
-    def _make_sender(self) -> AppendSender:
-        return TalkativeSender(self.window, self.commit_index, self._flow_limits)
+    def _make_append_sender(self) -> AppendSender:
+        return TalkativeSender(self.chunk_window, self.commit_index, self._flow_limits)
 
 
 class TalkativeSender(AppendSender):
     def _commit_position_for(self, peer: PeerProgress, end: int) -> Bookmark:
         return self._commit_index.position
 
-    def send_pending(self, peer: PeerProgress, now: float) -> list[SendAppend]:
-        behind = peer.can_send(self._flow_limits.inflight_bytes) and peer.next < self._window.end
-        return [*([self.heartbeat(peer, now)] if behind else []), *super().send_pending(peer, now)]
+    def send_pending_chunks(self, peer: PeerProgress, now: float) -> list[SendAppend]:
+        behind = (
+            peer.can_send(self._flow_limits.max_inflight_bytes)
+            and peer.next_ordinal < self._chunk_window.end_ordinal
+        )
+        return [
+            *([self.send_heartbeat(peer, now)] if behind else []),
+            *super().send_pending_chunks(peer, now),
+        ]
 
 
 # Primaries
 
 
-class WritesAdoptedTailIntoFile(primary.PrimaryCore):
-    def begin(self, adopted: takeover.AdoptedLog, now: float) -> list[primary.Effect]:
-        return [*super().begin(adopted, now), primary.StartReplay(adopted.tail)]
+class WritesAdoptedTailIntoFile(primary.PrimaryStateMachine):
+    def become_leader(self, adopted: takeover.AdoptedLog, now: float) -> list[primary.Effect]:
+        return [*super().become_leader(adopted, now), primary.StartReplay(adopted.tail)]
 
 
-class SkipsGateForReads(primary.PrimaryCore):
+class SkipsGateForReads(primary.PrimaryStateMachine):
     def _make_query_gate(self, leader: leader.Leader, history: LogHistory) -> QueryGate:
         return QueriesWithoutGateForReads(self.name, leader, history)
 
 
 class QueriesWithoutGateForReads(QueryGate):
-    def finished(self, waiting: HeldResponse, now: float) -> list[Respond]:
-        if waiting.wrote:
-            return super().finished(waiting, now)
-        return [Respond(waiting.token, waiting.position, None)]
+    def on_query_finished(self, waiting: HeldResponse, now: float) -> list[Respond]:
+        if waiting.is_write:
+            return super().on_query_finished(waiting, now)
+        return [Respond(waiting.request_token, waiting.required_position, None)]
 
 
 class SkipsGateForErrors(primaries.Primary):
     def finish(self, waiting: HeldResponse, operation: Operation) -> None:
         if operation.kind is Kind.FAIL:
-            self.carry_out([Respond(waiting.token, waiting.position, None)])
+            self.carry_out([Respond(waiting.request_token, waiting.required_position, None)])
         else:
             super().finish(waiting, operation)
 
 
-class ChecksNoLease(primary.PrimaryCore):
+class ChecksNoLease(primary.PrimaryStateMachine):
     def _make_query_gate(self, leader: leader.Leader, history: LogHistory) -> QueryGate:
         return QueriesWithoutLease(self.name, leader, history)
 
 
 class QueriesWithoutLease(QueryGate):
-    def _release(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
-        return [Respond(one.token, one.position, None) for one in waiting]
+    def _release_responses(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
+        return [Respond(one.request_token, one.required_position, None) for one in waiting]
 
 
-class KeepsToTheMembersItWasTold(primary.PrimaryCore):
+class KeepsToTheMembersItWasTold(primary.PrimaryStateMachine):
     def _make_takeover(self, members: Members, jitter: float) -> takeover.Takeover:
-        return TakeoverByHint(self.database, members, self.directory, jitter=jitter)
+        return TakeoverByHint(self.database_id, members, self.directory_id, jitter=jitter)
 
 
 class TakeoverByHint(takeover.Takeover):
     """Counts promises by the registry's copy of the members, not by the log's."""
 
-    def received(
-        self, member: Member, reply: messages.FromFollower, now: float
+    def on_reply(
+        self, member: Member, reply: messages.FollowerReply, now: float
     ) -> takeover.AdoptedLog | None:
         if isinstance(reply, messages.Promised):
             reply = msgspec.structs.replace(reply, members=self.members)
-        return super().received(member, reply, now)
+        return super().on_reply(member, reply, now)
 
 
 # Sessions

@@ -12,9 +12,9 @@ from tests.simulation.core.cores import describe
 from raylite.actors.core import follower, messages, replica
 from raylite.actors.core import log as store
 from raylite.actors.core.chunk import Chunk, decode_header
-from raylite.actors.core.log_effects import Store, StoreBase
+from raylite.actors.core.log_effects import StoreEffect, StoreLogBase
 from raylite.actors.core.log_index import LogBase, LogIndex
-from raylite.policies.bookmark import Bookmark, extend
+from raylite.policies.bookmark import Bookmark, extend_log_digest
 from raylite.policies.quorum import Member, Members
 
 
@@ -23,7 +23,7 @@ def holding(kind: type[store.StoredLog]) -> type[follower.FollowerLog]:
 
     class Holding(follower.FollowerLog):
         def __init__(self, database: str, incarnation: str, held: store.StoredLog, **options: Any) -> None:
-            super().__init__(database, incarnation, kind(held.index, held.committed), **options)
+            super().__init__(database, incarnation, kind(held.log_index, held.commit_position), **options)
 
     return Holding
 
@@ -34,7 +34,7 @@ def promising(kind: type[follower.PromiseState]) -> type[follower.FollowerLog]:
     class Promising(follower.FollowerLog):
         def __init__(self, *log: Any, started: float, **options: Any) -> None:
             super().__init__(*log, started=started, **options)
-            self.promise_state = kind(self.promised, started)
+            self.promise_state = kind(self.promised_epoch, started)
 
     return Promising
 
@@ -43,12 +43,12 @@ def promising(kind: type[follower.PromiseState]) -> type[follower.FollowerLog]:
 
 
 class AcknowledgesItsTail(follower.FollowerLog):
-    def receive(self, message: messages.ToFollower, to: object, now: float) -> list[follower.Effect]:
+    def receive(self, message: messages.FollowerRequest, to: object, now: float) -> list[follower.Effect]:
         effects = super().receive(message, to, now)
         for index, effect in enumerate(effects):
             if isinstance(effect, follower.SendReply) and isinstance(effect.message, messages.Appended):
-                wrong = msgspec.structs.replace(effect.message, position=self.index.tail)
-                effects[index] = follower.SendReply(effect.to, wrong)
+                wrong = msgspec.structs.replace(effect.message, position=self.log_index.last_entry_position)
+                effects[index] = follower.SendReply(effect.reply_to, wrong)
         return effects
 
 
@@ -64,44 +64,46 @@ class CommitsAsSent(store.StoredLog):
 
 class CommitsUpToItsTail(store.StoredLog):
     def _capped_commit_position(self, message: messages.Append) -> Bookmark:
-        return min(message.committed, self.index.tail, key=lambda position: position.sequence)
+        return min(
+            message.committed, self.log_index.last_entry_position, key=lambda position: position.sequence
+        )
 
 
 class DropsWhatFollowsABase(store.StoredLog):
-    def rebase(self, base: LogBase) -> list[Store]:
-        self.index, self.committed = LogIndex.starting_after(base), base.position
-        return [StoreBase(base)]
+    def rebase(self, base: LogBase) -> list[StoreEffect]:
+        self.log_index, self.commit_position = LogIndex.starting_after(base), base.position
+        return [StoreLogBase(base)]
 
 
 class CompactsAllItHolds(store.StoredLog):
-    def compact(self, held: Bookmark) -> list[Store]:
-        self.committed = self.index.tail
-        return super().compact(self.committed)
+    def compact(self, held: Bookmark) -> list[StoreEffect]:
+        self.commit_position = self.log_index.last_entry_position
+        return super().compact(self.commit_position)
 
 
 class PromisesTheNewEpochAsItsTail(follower.FollowerLog):
     def _tail_for_promise_reply(self) -> Bookmark:
-        return msgspec.structs.replace(self.index.tail, epoch=self.promised)
+        return msgspec.structs.replace(self.log_index.last_entry_position, epoch=self.promised_epoch)
 
 
 class PromisesNothingByAppend(follower.FollowerLog):
-    def _promise_if_higher(self, epoch: int) -> list[Store]:
+    def _promise_if_higher(self, epoch: int) -> list[StoreEffect]:
         return []
 
 
 class ForgetsItsLease(follower.PromiseState):
-    def _lease_at_start(self, started: float) -> follower.Lease:
-        return follower.Lease(self.promised, "", started)
+    def _lease_after_restart(self, started: float) -> follower.Lease:
+        return follower.Lease(self.promised_epoch, "", started)
 
 
 class ClaimsToRenew(follower.PromiseState):
-    def renew(self, epoch: int, directory: str, now: float) -> bool:
-        super().renew(epoch, directory, now)
+    def renew_lease(self, epoch: int, directory: str, now: float) -> bool:
+        super().renew_lease(epoch, directory, now)
         return True
 
 
 class AnswersFromAnEmptyDisk(followers.FollowerProcess):
-    def unknown(self, message: messages.ToFollower, answer: followers.Answer) -> None:
+    def unknown(self, message: messages.FollowerRequest, answer: followers.Answer) -> None:
         if isinstance(message, messages.Promise | messages.Append):
             log = self.start_log(message.incarnation)
             names = [f"follower-{one}" for one in range(5)]
@@ -124,17 +126,17 @@ def without_epoch(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> 
         size = 4  # where the epoch is in a chunk's header
         blank = data[:size] + bytes(4) + data[size + 4 :]
         assert header.epoch == int.from_bytes(data[size : size + 4])
-        position = msgspec.structs.replace(chunk.position, digest=extend(before.digest, blank))
+        position = msgspec.structs.replace(chunk.position, digest=extend_log_digest(before.digest, blank))
         chunks.append(msgspec.structs.replace(chunk, position=position))
     return chunks
 
 
 class FollowerWithoutEpoch(follower.FollowerLog):
-    describe = staticmethod(without_epoch)
+    parse_chunks = staticmethod(without_epoch)
 
 
 class ReplicaWithoutEpoch(replica.ReplicaLog):
-    describe = staticmethod(without_epoch)
+    parse_chunks = staticmethod(without_epoch)
 
 
 # Replicas
@@ -145,14 +147,14 @@ class PublishesByNumber(replica.ReplicaLog):
         held = [
             count
             for count, chunk in enumerate(self.unpublished_chunks, 1)
-            if chunk.last and chunk.position.sequence <= committed.sequence
+            if chunk.is_last_in_entry and chunk.position.sequence <= committed.sequence
         ]
         return held[-1] if held else 0
 
 
 class KeepsOldFrames(replica.ReplicaLog):
-    def _truncate(self, count: int) -> list[replica.Effect]:
-        super()._truncate(count)
+    def _truncate_unpublished_chunks(self, count: int) -> list[replica.Effect]:
+        super()._truncate_unpublished_chunks(count)
         return []
 
 

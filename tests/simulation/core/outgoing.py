@@ -17,7 +17,7 @@ from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
 from raylite.actors.core.leader import SendDiverged
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.takeover import RequestPromise
+from raylite.actors.core.takeover import SendPromiseRequest
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import NotPrimary
 from raylite.policies.quorum import Member
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tests.simulation.core.primaries import Primary
     from tests.simulation.core.replicas import Replica
 
-Effect = SendAppend | RequestPromise | ForwardChunks | FetchChunks | SendRebase | SendDiverged
+Effect = SendAppend | SendPromiseRequest | ForwardChunks | FetchChunks | SendRebase | SendDiverged
 READ_BYTES = 1500
 LOST_BYTES = 0.02
 """The share of commits after which the bytes of some committed chunks are no longer available."""
@@ -58,23 +58,23 @@ class Outgoing:
                 )
 
     def _up(self, peer: str, _: Connection) -> None:
-        self._primary.carry_out(self._primary.core.connected(peer, self._primary.now()))
+        self._primary.carry_out(self._primary.core.on_follower_connected(peer, self._primary.now()))
 
     def _down(self, peer: str) -> None:
         self._held_up.pop(peer, None)
-        self._primary.core.lost(peer)
+        self._primary.core.on_peer_disconnected(peer)
 
     def carry_out(self, effect: Effect) -> None:
         """Sends what the core wants sent."""
         match effect:
             case SendAppend():
                 self._send_from_window(effect)
-            case RequestPromise():
+            case SendPromiseRequest():
                 self._ask(effect)
             case ForwardChunks():
                 self._append(effect, list(effect.chunks))
             case FetchChunks():
-                self.read(effect.source, effect.after, partial(self._fetched, effect))
+                self.read(effect.source_follower, effect.after_position, partial(self._fetched, effect))
             case SendRebase():
                 self._rebase(effect)
             case SendDiverged():
@@ -82,7 +82,7 @@ class Outgoing:
 
     # Followers
 
-    def _post(self, member: Member, message: m.ToFollower, answer: Answer) -> None:
+    def _post(self, member: Member, message: m.FollowerRequest, answer: Answer) -> None:
         self.link([member])
         connection = self._links[follower_peer_id(member)].connection
         if connection is None:
@@ -94,7 +94,7 @@ class Outgoing:
         else:
             connection.break_()
 
-    def _ask(self, effect: RequestPromise) -> None:
+    def _ask(self, effect: SendPromiseRequest) -> None:
         """Asks for a promise."""
         peer = follower_peer_id(effect.member)
         self._post(effect.member, effect.message, partial(self._received, peer))
@@ -102,39 +102,47 @@ class Outgoing:
     def release(self, member: Member) -> None:
         """Tells a follower that the lease is given up."""
         core = self._primary.core
-        self._post(member, m.ReleaseLease(core.database, member.incarnation, core.epoch), _ignore)
+        self._post(member, m.ReleaseLease(core.database_id, member.incarnation, core.epoch), _ignore)
 
     def compact(self, member: Member, held: Bookmark) -> None:
         """Tells a follower what cold storage holds."""
-        self._post(member, m.Compact(self._primary.core.database, member.incarnation, held), _ignore)
+        self._post(member, m.Compact(self._primary.core.database_id, member.incarnation, held), _ignore)
 
     def _rebase(self, effect: SendRebase) -> None:
         """Restart a follower's log after the entries that the other followers have compacted."""
         leader = self._primary.core.leader
         member = leader.peers[effect.peer].member if leader and effect.peer in leader.peers else None
         if leader is not None and member is not None:
-            message = m.Rebase(leader.database, member.incarnation, effect.number, leader.epoch, effect.base)
+            message = m.Rebase(
+                leader.database, member.incarnation, effect.message_number, leader.epoch, effect.new_log_base
+            )
             self._post(member, message, partial(self._received, effect.peer))
 
     def read(self, member: Member, after: Bookmark, answer: Answer) -> None:
         """Asks a follower for what follows `after`."""
         self._post(
-            member, m.ReadChunks(self._primary.core.database, member.incarnation, after, READ_BYTES), answer
+            member,
+            m.ReadChunks(self._primary.core.database_id, member.incarnation, after, READ_BYTES),
+            answer,
         )
 
-    def _fetched(self, effect: FetchChunks, reply: m.FromFollower) -> None:
+    def _fetched(self, effect: FetchChunks, reply: m.FollowerReply) -> None:
         primary = self._primary
         chunks = (
             primary.around.cores.describe(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
         )
-        primary.carry_out(primary.core.fetched(effect.peer, reply, chunks, primary.now()))
+        primary.carry_out(primary.core.on_fetch_reply(effect.peer, reply, chunks, primary.now()))
 
-    def _received(self, peer: str, reply: m.FromFollower) -> None:
-        self._primary.carry_out(self._primary.core.received(peer, reply, self._primary.now()))
+    def _received(self, peer: str, reply: m.FollowerReply) -> None:
+        self._primary.carry_out(self._primary.core.on_reply(peer, reply, self._primary.now()))
         leader = self._primary.core.leader
-        if isinstance(reply, m.LogMismatch | m.StaleEpoch) and leader is not None and leader.conflicts:
+        if (
+            isinstance(reply, m.LogMismatch | m.StaleEpoch)
+            and leader is not None
+            and leader.conflicting_commits
+        ):
             self._primary.around.checkers.violated(
-                Checker.KEPT, f"the leader reports data loss: {leader.conflicts}"
+                Checker.KEPT, f"the leader reports data loss: {leader.conflicting_commits}"
             )
 
     # Appends
@@ -148,7 +156,7 @@ class Outgoing:
         """Forgets what the window has forgotten, and now and then more of what is committed."""
         leader = self._primary.core.leader
         assert leader is not None, "a leader commits"
-        committed = leader.window.find(leader.committed)
+        committed = leader.chunk_window.ordinal_after(leader.commit_position)
         if committed is not None and world.chance(LOST_BYTES):
             for ordinal in [one for one in self._bytes if one < committed]:
                 del self._bytes[ordinal]
@@ -156,7 +164,7 @@ class Outgoing:
     def _send_from_window(self, effect: SendAppend) -> None:
         """Sends an append now if its bytes are at hand and nothing waits before it."""
         waiting = self._held_up.get(effect.peer)
-        data = [self._bytes.get(ordinal) for ordinal in range(effect.first, effect.end)]
+        data = [self._bytes.get(ordinal) for ordinal in range(effect.first_ordinal, effect.end_ordinal)]
         chunks = [one for one in data if one is not None]
         if waiting is None and len(chunks) == len(data):
             self._append(effect, chunks)
@@ -172,7 +180,9 @@ class Outgoing:
             return
         del self._held_up[effect.peer]
         primary = self._primary
-        primary.carry_out(primary.core.on_chunks_unavailable(effect.peer, effect.first, primary.now()))
+        primary.carry_out(
+            primary.core.on_chunks_unavailable(effect.peer, effect.first_ordinal, primary.now())
+        )
 
     def _append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
         leader = self._primary.core.leader
@@ -180,18 +190,18 @@ class Outgoing:
             return
         member = leader.peers[effect.peer].member
         message = m.Append(
-            self._primary.core.database,
+            self._primary.core.database_id,
             member.incarnation if member else "",
-            effect.number,
+            effect.message_number,
             leader.epoch,
-            self._primary.core.directory,
-            effect.previous,
+            self._primary.core.directory_id,
+            effect.previous_position,
             chunks,
-            effect.position,
-            effect.committed,
+            effect.end_position,
+            effect.commit_position,
             1,
             () if member else self._epochs(effect.peer),
-            on_demand=self._primary.core.on_demand,
+            on_demand=self._primary.core.has_on_demand_heartbeats,
         )
         if member is not None:
             self._post(member, message, partial(self._received, effect.peer))
@@ -199,11 +209,11 @@ class Outgoing:
             self._send(effect.peer, message)
 
     def _epochs(self, peer: str) -> tuple[tuple[int, int], ...]:
-        history = self._primary.core.history
+        history = self._primary.core.log_history
         if peer in self._informed or history is None:
             return ()
         self._informed.add(peer)
-        return history.epochs
+        return history.epoch_table
 
     # Replicas
 
@@ -213,7 +223,7 @@ class Outgoing:
         self._drop(peer)
         self._replicas[peer] = (replica, connection)
         try:
-            effects = self._primary.core.follow(peer, message.committed, self._primary.now())
+            effects = self._primary.core.add_replica(peer, message.committed, self._primary.now())
         except NotPrimary:
             del self._replicas[peer]
             connection.close(self._primary)
@@ -240,14 +250,14 @@ class Outgoing:
 
     def _diverge(self, peer: str) -> None:
         """Tells a replica that what it holds is not in the log; one that missed it asks for the stream again."""
-        self._send(peer, m.Diverged(self._primary.core.database, self._primary.core.epoch))
+        self._send(peer, m.Diverged(self._primary.core.database_id, self._primary.core.epoch))
         self._informed.discard(peer)
         self._drop(peer)
 
 
-def _send_back(connection: Connection, sender: Process, answer: Answer, message: m.FromFollower) -> None:
+def _send_back(connection: Connection, sender: Process, answer: Answer, message: m.FollowerReply) -> None:
     connection.send(sender, partial(answer, message))
 
 
-def _ignore(reply: m.FromFollower) -> None:
+def _ignore(reply: m.FollowerReply) -> None:
     """Nobody waits for this answer."""

@@ -39,7 +39,7 @@ class Surroundings(Protocol):
         """The newest primary's process, dead or alive."""
         ...
 
-    def report_missing(self) -> None:
+    def report_primary_missing(self) -> None:
         """Somebody has missed the primary for two leases."""
         ...
 

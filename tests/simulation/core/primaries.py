@@ -1,4 +1,4 @@
-"""A primary's process: the real `PrimaryCore`, with a made-up database thread, file and connections around it."""
+"""A primary's process: the real `PrimaryStateMachine`, with a fake database thread, file and connections."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from raylite.actors.core import leader as lead
 from raylite.actors.core import primary as core
 from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
 from raylite.actors.core.gate import HeldResponse, Respond
-from raylite.actors.core.idempotency import IdempotencyKeys, encode_outcomes
+from raylite.actors.core.idempotency import IdempotencyKeys, encode_keyed_outcomes
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.takeover import RequestPromise
+from raylite.actors.core.takeover import SendPromiseRequest
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
@@ -88,10 +88,10 @@ class Primary(Process):
     def _check_followers(self) -> None:
         """Resume for a silent follower, as a host does once that follower responds to its heartbeat."""
         leader = self.core.leader
-        if leader is not None and leader.voters.responsive_count(self.now()) < len(
+        if leader is not None and leader.voters.responsive_member_count(self.now()) < len(
             leader.members.all_members
         ):
-            self.carry_out(self.core.resume(self.now()))
+            self.carry_out(self.core.contact_followers(self.now()))
 
     def resume(self) -> None:
         """As SIGCONT does."""
@@ -103,16 +103,16 @@ class Primary(Process):
     def query(self, request: Request) -> None:
         """Runs a query on the database thread, if this is the primary."""
         if request.operation.kind is not Kind.WRITE:
-            self.carry_out(self.core.renew(self.now()))
+            self.carry_out(self.core.renew_lease_if_due(self.now()))
         try:
             queries_of(self.core).admit(request.bookmark, self.now())
         except Error as error:
-            self.carry_out(self.core.resume(self.now()))
+            self.carry_out(self.core.contact_followers(self.now()))
             request.reply(error)
             return
         full = queries_of(self.core).write_rejection_error(self.now())
         if full is not None and request.operation.kind is Kind.WRITE:
-            queries_of(self.core).release_slot()
+            queries_of(self.core).release_query_slot()
             request.reply(full)
             return
         deadline = self.now() + min(request.seconds, limits.CONFIRM_SECONDS)
@@ -126,9 +126,11 @@ class Primary(Process):
         wrote = operation.kind is Kind.WRITE
         forgotten = wrote and self._is_forgotten(request)
         wrote = wrote and not forgotten
-        if wrote and self.keys.outcome(key(operation.write)) is None:
+        if wrote and self.keys.find_outcome(key(operation.write)) is None:
             self.pages.update(dict.fromkeys(operation.pages, operation.write))
-            self.keys.add(self._writer.tail.sequence + 1, encode_outcomes([key(operation.write)]))
+            self.keys.add_encoded_outcomes(
+                self._writer.tail.sequence + 1, encode_keyed_outcomes([key(operation.write)])
+            )
             self._make(self._writer.write(operation.write, operation.pages, operation.per_chunk), operation)
         seen = self.pages.get(FIRST_PAGE, 0)
         answer = Answer(seen, self.pages.get(operation.pages[0], 0), self._writer.tail, True, forgotten)
@@ -138,12 +140,12 @@ class Primary(Process):
 
     def _is_forgotten(self, request: Request) -> bool:
         """Whether nobody can say if another attempt was run."""
-        known = self.keys.outcome(key(request.operation.write)) is not None
+        known = self.keys.find_outcome(key(request.operation.write)) is not None
         return not known and self.keys.may_have_evicted_since(request.since)
 
     def finish(self, waiting: HeldResponse, operation: Operation) -> None:
         """A query has run; its response leaves when the core says so."""
-        self.carry_out(self.core.finished(waiting, self.now()))
+        self.carry_out(self.core.on_query_finished(waiting, self.now()))
 
     def _respond(self, effect: Respond) -> None:
         token, answer = cast("tuple[int, Answer]", effect.token)
@@ -151,7 +153,7 @@ class Primary(Process):
         if found is None:
             return
         request, _ = found
-        queries_of(self.core).release_slot()
+        queries_of(self.core).release_query_slot()
         if effect.error is not None:
             request.reply(effect.error)
         else:
@@ -213,7 +215,7 @@ class Primary(Process):
         """New chunks, in the log's order."""
         leader = self.core.leader
         if leader is not None:
-            self.outgoing.add(made, leader.window.end)
+            self.outgoing.add(made, leader.chunk_window.end_ordinal)
         self.carry_out(self.core.replicate([one.chunk for one in made], self.now()))
 
     # Effects
@@ -231,7 +233,7 @@ class Primary(Process):
             match effect:
                 case (
                     SendAppend()
-                    | RequestPromise()
+                    | SendPromiseRequest()
                     | ForwardChunks()
                     | FetchChunks()
                     | SendRebase()
@@ -273,7 +275,7 @@ class Primary(Process):
         """The file is where the core wanted it."""
         self.pages = dict(self.directory.file.pages)
         self.keys = self.directory.file.keys.copy()
-        self.carry_out(self.core.replayed())
+        self.carry_out(self.core.on_replay_finished())
         Archiving(self, self.around.cold)
         self.around.opened(self)
 
@@ -283,7 +285,7 @@ class Primary(Process):
         self.around.checkers.committed(self.name, leader.epoch, position)
         self.around.committed(self)
         self.outgoing.shrink(self.world)
-        idle = leader.commit_index.uncommitted == 0 and not self._checkpointing
+        idle = leader.commit_index.uncommitted_chunk_count == 0 and not self._checkpointing
         if idle and self.core.phase is core.PrimaryPhase.OPEN and self.world.chance(0.05):
             self._checkpointing = True
             self._do(partial(self._begin_checkpoint, position))

@@ -6,9 +6,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import decode_header, encoded_outcomes_of
+from raylite.actors.core.chunk import decode_header, encoded_write_outcomes
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.limits import RETRY_SECONDS
+from raylite.policies.limits import RETRY_DELAY_SECONDS
 
 if TYPE_CHECKING:
     from tests.simulation.core.primaries import Primary
@@ -58,17 +58,17 @@ class Replaying:
     def _read(self) -> None:
         self._round += 1
         leader = self._primary.core.leader
-        agreeing = leader.matching_followers if leader else []
+        agreeing = leader.followers_with_matching_log if leader else []
         if agreeing:
             source = agreeing[self._round % len(agreeing)]
             self._primary.outgoing.read(source, self._reached, partial(self._take, self._round))
-        self._primary.after(RETRY_SECONDS, partial(self._retry, self._round))
+        self._primary.after(RETRY_DELAY_SECONDS, partial(self._retry, self._round))
 
     def _retry(self, attempt: int) -> None:
         if attempt == self._round:
             self._read()
 
-    def _take(self, attempt: int, reply: m.FromFollower) -> None:
+    def _take(self, attempt: int, reply: m.FollowerReply) -> None:
         if attempt != self._round:
             return
         self._round += 1
@@ -88,9 +88,11 @@ class Replaying:
             self._primary.around.cores.describe(self._reached, reply.chunks), reply.chunks, strict=True
         ):
             self._file.write(data)
-            self._keys.add(chunk.position.sequence, encoded_outcomes_of(decode_header(data)[0]))
+            self._keys.add_encoded_outcomes(
+                chunk.position.sequence, encoded_write_outcomes(decode_header(data)[0])
+            )
             self._reached = chunk.position
-            if self._old_goal is not None and chunk.last and chunk.position == self._old_goal:
+            if self._old_goal is not None and chunk.is_last_in_entry and chunk.position == self._old_goal:
                 self._old_goal = None
             if chunk.position == self._position:
                 return

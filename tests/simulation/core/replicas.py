@@ -82,7 +82,7 @@ class Replica(Process):
     def _check(self, request: Request) -> None:
         assert request.bookmark is not None, "only a bookmark is checked"
         try:
-            self.log.history.check(request.bookmark)
+            self.log.log_history.check_bookmark(request.bookmark)
         except Error as error:
             request.reply(error)
             return
@@ -116,7 +116,7 @@ class Replica(Process):
     def _up(self, connection: Connection) -> None:
         primary = connection.acceptor
         assert isinstance(primary, Primary), "a replica dials primaries"
-        message = m.Follow(self.around.database, self.name, "", self.log.published, self.log.epoch)
+        message = m.Follow(self.around.database, self.name, "", self.log.published_position, self.log.epoch)
         connection.send(self, partial(primary.outgoing.follow, self, connection, message), reliable=True)
 
     def _down(self) -> None:
@@ -125,7 +125,7 @@ class Replica(Process):
         for request in forwarded.values():
             request.reply(NoReply("the primary", "its connection ended"))
 
-    def stream(self, message: m.Append | m.Diverged, answer: Callable[[m.FromFollower], None]) -> None:
+    def stream(self, message: m.Append | m.Diverged, answer: Callable[[m.FollowerReply], None]) -> None:
         """One message of a leader."""
         self._heard_at = self.now()
         effects = (
@@ -143,7 +143,7 @@ class Replica(Process):
 
     def _rebuild(self) -> None:
         """Exit, so that the next process starts with an empty file. The published entry is not in the log."""
-        self.around.rebuilt(self.log.published)
+        self.around.rebuilt(self.log.published_position)
         self.directory.file.create_empty()
         self.directory.left_over = []
         self.around.gone(self)
@@ -194,4 +194,4 @@ class Replica(Process):
         """Tells the registry when a primary that was heard before is silent for two leases."""
         if self._heard_at is not None and self.now() - self._heard_at > 2 * DEFAULT_CONFIG.lease_seconds:
             self._heard_at = self.now()
-            self.around.report_missing()
+            self.around.report_primary_missing()

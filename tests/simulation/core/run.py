@@ -126,10 +126,10 @@ class Run:
         ]  # fmt: skip
         if len(late) < 3:
             return f"{len(late)} writes were acknowledged since"
-        if primary.core.committed != end:
-            return f"{primary.name} is at {primary.core.committed}, the log ends at {end}"
-        if primary.core.members.following:
-            return f"the change of members to {primary.core.members.following} has not ended"
+        if primary.core.commit_position != end:
+            return f"{primary.name} is at {primary.core.commit_position}, the log ends at {end}"
+        if primary.core.members.incoming:
+            return f"the change of members to {primary.core.members.incoming} has not ended"
         for replica in system.replicas:
             if not replica.alive or replica.visible != end or not replica.file.ready:
                 return f"{replica.name} is at {replica.visible}, the log ends at {end}"

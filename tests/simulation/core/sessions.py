@@ -44,7 +44,7 @@ class Clients(Protocol):
         """The newest process of this replica."""
         ...
 
-    def report_missing(self) -> None:
+    def report_primary_missing(self) -> None:
         """Somebody has missed the primary for two leases."""
         ...
 
@@ -156,7 +156,7 @@ class Session(Process):
         """The query is over."""
         operation.ended = self.world.now
         if bookmark is not None:
-            self.state = self.state.advance(str(bookmark))
+            self.state = self.state.advance_bookmark(str(bookmark))
             if not self.state.always_primary:
                 self.floor = max(self.floor, bookmark.sequence)
         self._think(self.around.think_seconds())
@@ -286,7 +286,7 @@ class Errand:
     def _time_out(self) -> None:
         if self.operation.outcome is Outcome.PENDING:
             self._session.doubt_primary()
-            self._session.around.report_missing()
+            self._session.around.report_primary_missing()
             sent = self.operation.kind is Kind.WRITE and self._attempt
             self._end(Outcome.UNKNOWN if sent else Outcome.REFUSED)
 

@@ -315,7 +315,7 @@ def late_rebase(system: System) -> None:
             return
         for number, before in reached.items():
             log = system.followers[number].process.log
-            reached[number] = log.index.tail.sequence if log else before
+            reached[number] = log.log_index.last_entry_position.sequence if log else before
             if reached[number] < before:
                 part()
                 return

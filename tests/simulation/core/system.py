@@ -19,7 +19,7 @@ from tests.simulation.core.world import Process, World
 from raylite.actors.core import messages as m
 from raylite.actors.core.sending import FlowLimits
 from raylite.actors.core.takeover import AdoptedLog
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.limits import FOLLOWERS, LEASE_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
@@ -43,7 +43,7 @@ class System:
     def __init__(self, seed: int, cores: Cores) -> None:
         self.world = World(seed)
         self.cores, self.database = cores, DATABASE
-        self.cold = Cold(origin(DATABASE), seed)
+        self.cold = Cold(initial_bookmark(DATABASE), seed)
         random = self.world.random
         self.network = Network(self.world)
         self.bounds = random.choice(
@@ -61,11 +61,11 @@ class System:
         self._primaries = self._fresh = 0
         self._start_followers()
         self._keys = cores.keys(max_keys=random.choice((3, 10, 1000)))
-        self.directory = Directory("directory-0", origin(DATABASE), self._keys)
+        self.directory = Directory("directory-0", initial_bookmark(DATABASE), self._keys)
         self.all_primaries: list[Primary] = []
         self.newest = self._make_primary()
         self.replicas = [
-            Replica(self, ReplicaDirectory(f"replica-{one}", origin(DATABASE)))
+            Replica(self, ReplicaDirectory(f"replica-{one}", initial_bookmark(DATABASE)))
             for one in range(random.choice((1, 2)))
         ]
         self.sessions = [
@@ -78,7 +78,7 @@ class System:
     def _start_followers(self) -> None:
         names = [f"follower-{one}" for one in range(FOLLOWERS + SPARE_FOLLOWERS)]
         members = Members(tuple(Member(name, f"{name}.1") for name in names[:FOLLOWERS]))
-        self.checkers = Checkers(origin(DATABASE), members)
+        self.checkers = Checkers(initial_bookmark(DATABASE), members)
         self.followers = [
             Follower(
                 self.world, name, DATABASE, self.checkers, self.cores.follower, self.cores.follower_process
@@ -211,7 +211,7 @@ class System:
         self._primaries += 1
         if not self.directory.is_free:
             self._fresh += 1
-            self.directory = Directory(f"directory-{self._fresh}", origin(DATABASE), self._keys)
+            self.directory = Directory(f"directory-{self._fresh}", initial_bookmark(DATABASE), self._keys)
         primary = self.cores.primary_process(self, f"primary-{self._primaries}", self.directory, self.members)
         self.all_primaries = [one for one in self.all_primaries if one.alive]
         self.all_primaries.append(primary)
@@ -223,7 +223,7 @@ class System:
 
     # The registry
 
-    def report_missing(self) -> None:
+    def report_primary_missing(self) -> None:
         """Replaces a primary that somebody misses, unless a quorum still gives it a lease."""
         if self.world.now - self._replacing_at < 3 * LEASE_SECONDS or self._is_leased():
             return
@@ -237,7 +237,7 @@ class System:
         for member in self.members.all_members:
             process = self.follower(member.follower)
             answers = process.alive and not process.paused
-            if answers and process.log is not None and process.log.lease_seconds(process.now()) > 0:
+            if answers and process.log is not None and process.log.lease_seconds_left(process.now()) > 0:
                 leased.append(member)
         return is_quorum(self.members, leased)
 
@@ -276,7 +276,7 @@ class System:
         log = self.follower(member.follower).log
         return log is not None and log.incarnation == member.incarnation
 
-    def _joined(self, primary: Primary, leaving: Member, name: str, reply: m.FromFollower) -> None:
+    def _joined(self, primary: Primary, leaving: Member, name: str, reply: m.FollowerReply) -> None:
         if not isinstance(reply, m.Joined):
             return
         newcomer = Member(name, reply.incarnation)
@@ -287,5 +287,5 @@ class System:
         primary.run(lambda: primary.carry_out(primary.core.change_members(following, primary.now())))
 
 
-def _ignore(reply: m.FromFollower) -> None:
+def _ignore(reply: m.FollowerReply) -> None:
     """Nobody waits for this answer."""

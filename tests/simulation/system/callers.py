@@ -51,9 +51,9 @@ def increment(tx, number, ending="return"):
         with contextlib.suppress(ConstraintError):
             tx.execute("INSERT OR ROLLBACK INTO counter VALUES (1, 0)")
     if ending == "slow":
-        machine.here.sleep(1.5 * limits.CALL_GROUP_WAIT_SECONDS)
+        machine.current_machine.sleep(1.5 * limits.FUNCTION_GROUP_COMMIT_WAIT_SECONDS)
     if ending == "hang":
-        machine.here.event().wait()
+        machine.current_machine.new_event().wait()
     return n
 
 
@@ -63,7 +63,7 @@ async def create_counter(driver, name):
         try:
             await database.batch(SCHEMA, timeout=10.0)
         except Error:
-            await asyncio.sleep(limits.RETRY_SECONDS)
+            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
         else:
             return database
 
@@ -119,8 +119,10 @@ class Callers:
         if chance.random() >= (LATE_SHARE if is_idle else LATE_SHARE / 10):
             return 0.0
         if not self._calm and chance.random() < 0.03:
-            return limits.CALL_GROUP_WAIT_SECONDS * chance.uniform(0.8, 1.2)
-        return limits.SLOW_SECONDS * (1 + chance.choice((-1, 1)) * 10 ** chance.uniform(-4, 0))
+            return limits.FUNCTION_GROUP_COMMIT_WAIT_SECONDS * chance.uniform(0.8, 1.2)
+        return limits.SLOW_QUERY_THRESHOLD_SECONDS * (
+            1 + chance.choice((-1, 1)) * 10 ** chance.uniform(-4, 0)
+        )
 
     async def _kill_process(self) -> None:
         if not self._calm and self._chance.random() < 0.1:
@@ -159,7 +161,7 @@ class Callers:
                 )
                 break
             except Error:
-                await asyncio.sleep(limits.RETRY_SECONDS)
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
         applied = dict(increments.rows)
         if lost := sorted(self.returned.keys() - applied.keys()):
             raise Violation(f"calls were acknowledged, but are not stored: {lost}")

@@ -85,7 +85,7 @@ class Consumer:
                 if self._is_trimmed:
                     await database.set_change_retention(keep_bytes=8000, timeout=10.0)
                 self._is_enabled.set()
-            await asyncio.sleep(limits.RETRY_SECONDS)
+            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
         kinds = [*range(WRITES)]
         chance.shuffle(kinds)
         for kind in kinds:
@@ -104,7 +104,7 @@ class Consumer:
                 else:
                     await self._read(self._chance.choice(databases))
             except Unavailable:
-                await asyncio.sleep(limits.RETRY_SECONDS)
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
             except ChangeCursorError as error:
                 if not (self._is_trimmed and "trimmed" in error.reason):
                     raise

@@ -12,8 +12,8 @@ from random import Random
 from tests.simulation.system.system import System
 
 from raylite.policies.errors import NotAllowed, Unreachable
-from raylite.policies.hosting import HOST_PREFIX
-from raylite.policies.system import REGISTRY, ROUTING, follower_name
+from raylite.policies.hosting import HOST_NAME_PREFIX
+from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, follower_name
 
 HARMLESS = (
     "follower killed", "follower stopped", "replica killed", "registry killed", "routing killed", "bucket away",
@@ -45,11 +45,11 @@ class Faults:
             "follower killed": lambda: self._kill("follower:"),
             "primary killed": lambda: self._kill("primary:"),
             "guest crashed": self._crash_guest,
-            "host killed": lambda: self._kill(HOST_PREFIX),
-            "host stopped": lambda: self._pause(HOST_PREFIX),
+            "host killed": lambda: self._kill(HOST_NAME_PREFIX),
+            "host stopped": lambda: self._pause(HOST_NAME_PREFIX),
             "replica killed": lambda: self._kill("replica:"),
-            "registry killed": lambda: self._kill(REGISTRY),
-            "routing killed": lambda: self._kill(ROUTING),
+            "registry killed": lambda: self._kill(REGISTRY_ACTOR_NAME),
+            "routing killed": lambda: self._kill(ROUTING_ACTOR_NAME),
             "process stopped": self._pause,
             "follower stopped": lambda: self._pause("follower:"),
             "power lost": self._power,
@@ -168,13 +168,13 @@ class Faults:
         """Whether it is a primary whose followers change."""
         service = self._system.service(actor) if actor.startswith("primary:") else None
         replicator = service.replicator if service else None
-        return bool(replicator and replicator.core.members.following)
+        return bool(replicator and replicator.core.members.incoming)
 
     def _lacks_members(self, actor: str) -> bool:
         """Whether it is a follower that does not know yet who the others are."""
         service = self._system.actors[actor].service if actor.startswith("follower:") else None
         logs = service._logs._logs.values() if service and service._logs else ()
-        return any(one.index.members is None and not one.dropped for one in logs)
+        return any(one.log_index.members is None and not one.is_database_deleted for one in logs)
 
     def _pause(self, prefix: str = "") -> bool:
         name = self._some(prefix)
@@ -269,7 +269,7 @@ class Faults:
             return False
         self._note(f"{name} killed, its copy damaged")
         self._system.kill(name)
-        for file in sorted(service.path(service.config.directory).glob("generation-*/database")):
+        for file in sorted(service.data_subdirectory(service.config.directory).glob("generation-*/database")):
             size = file.stat().st_size
             with file.open("r+b") as pages:
                 for at in range(4096, size, 4096):

@@ -8,7 +8,7 @@ from collections import Counter
 
 from raylite.actors.features.calls.protocol import TO_PROCESS_CODEC, Ready
 from raylite.actors.platform import machine
-from raylite.actors.platform.child import POLL_SECONDS, MessageChannel
+from raylite.actors.platform.child import PIPE_POLL_SECONDS, MessageChannel
 from raylite.router.function_process.runner import FunctionRunner
 
 START_SECONDS = 0.3
@@ -32,9 +32,9 @@ class SimulatedChild:
     def __init__(self, config):
         self.status, self.is_idle = None, True
         self.memory_bytes = 50 << 20
-        self._changed = machine.here.condition()
+        self._changed = machine.current_machine.new_condition()
         self._to_child, self._to_parent = bytearray(), bytearray()
-        machine.here.thread(lambda: self._main(config), "function process")
+        machine.current_machine.start_thread(lambda: self._main(config), "function process")
         started.append(self)
 
     def send(self, data):
@@ -43,7 +43,7 @@ class SimulatedChild:
         return self._put(self._to_child, data)
 
     def receive(self, size):
-        self._changed.wait_for(lambda: self._to_parent or self.status is not None, POLL_SECONDS)
+        self._changed.wait_for(lambda: self._to_parent or self.status is not None, PIPE_POLL_SECONDS)
         if self.status is not None and not self._to_parent:
             raise EOFError
         return _take(self._to_parent, size)
@@ -65,7 +65,7 @@ class SimulatedChild:
         return len(data)
 
     def _main(self, config):
-        machine.here.sleep(START_SECONDS * machine.here.random())
+        machine.current_machine.sleep(START_SECONDS * machine.current_machine.random())
         channel = MessageChannel(_Inside(self), TO_PROCESS_CODEC)
         runner = FunctionRunner(channel, config)
         channel.send(Ready())
@@ -95,7 +95,7 @@ class _Inside:
         child = self._child
         child._changed.wait_for(lambda: child._to_child and child.is_alive())
         if seconds := lateness(child.is_idle):
-            machine.here.sleep(seconds)
+            machine.current_machine.sleep(seconds)
             child._changed.wait_for(child.is_alive)
         return _take(child._to_child, size)
 

@@ -77,7 +77,7 @@ def give_up(system: System, follower: str, database: str) -> None:
     """Make a follower discard a database's log, as it does when the log is corrupt."""
     service = system.actors[follower].service
     assert isinstance(service, Follower)
-    logs = service._logs  # pyright: ignore[reportPrivateUsage]
+    logs = service._log_store  # pyright: ignore[reportPrivateUsage]
     assert logs
     log = logs._logs[database]  # pyright: ignore[reportPrivateUsage]
-    logs._carry_out(log, log._discard())  # pyright: ignore[reportPrivateUsage]
+    logs._apply_effects(log, log._discard_corrupt_log())  # pyright: ignore[reportPrivateUsage]

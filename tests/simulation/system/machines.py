@@ -52,21 +52,21 @@ class Simulated(Machine):
     def sleep(self, seconds: float) -> None:
         self._loop.park(seconds)
 
-    def thread(self, work: Callable[[], object], name: str) -> threading.Thread:
+    def start_thread(self, work: Callable[[], object], name: str) -> threading.Thread:
         thread = Thread(self._loop, work, name)
         thread.start()
         return thread
 
-    def event(self) -> threading.Event:
+    def new_event(self) -> threading.Event:
         return Event(self._loop)
 
-    def signal(self) -> Any:
+    def new_wakeup_lock(self) -> Any:
         return Signal(self._loop)
 
-    def condition(self) -> threading.Condition:
+    def new_condition(self) -> threading.Condition:
         return Condition(self._loop)
 
-    def queue(self) -> queue.SimpleQueue[Any]:
+    def new_queue(self) -> queue.SimpleQueue[Any]:
         return Queue(self._loop, self._slowness)
 
     def lock_file(self, descriptor: int) -> None:
@@ -82,10 +82,10 @@ class Simulated(Machine):
         if process is not None:
             process.at_death.append(close_if_owned)
 
-    def listen_locally(self, host: str, port: int) -> None:
+    def listen_on_unix_socket(self, host: str, port: int) -> None:
         """All processes meet on the simulated network."""
 
-    def connect_locally(self, host: str, port: int) -> None:
+    def connect_to_unix_socket(self, host: str, port: int) -> None:
         """All processes meet on the simulated network."""
 
     def set_tcp_timeout(self, connected: Any, seconds: int) -> None:
@@ -94,14 +94,14 @@ class Simulated(Machine):
     def release_memory(self) -> None:
         """All processes share one real heap."""
 
-    def thread_usage(self, pid: int, name: str) -> tuple[int | None, float]:
+    def thread_cpu_usage(self, pid: int, name: str) -> tuple[int | None, float]:
         process = self._loop.processes[pid]
         return 0 if process.is_stopped else None, process.cpu_seconds
 
     def random(self) -> float:
         return self._chance.random()
 
-    def token(self, size: int) -> bytes:
+    def secure_random_bytes(self, size: int) -> bytes:
         return self._chance.randbytes(size)
 
     def _node(self) -> Node | None:
@@ -121,7 +121,7 @@ class Vfs(apsw.VFS):
         super().__init__("simulated", "", makedefault=True)
 
     def xRandomness(self, numbytes: int) -> bytes:
-        return self._machine.token(numbytes)
+        return self._machine.secure_random_bytes(numbytes)
 
     def xCurrentTimeInt64(self) -> int:
         return int((2_440_587.5 * 86_400 + self._machine.wall_us() / 1e6) * 1000)

@@ -32,7 +32,7 @@ from raylite.actors.platform import log as event_log
 from raylite.actors.platform import machine
 from raylite.actors.replica import in_process
 from raylite.actors.replica.in_process import InProcessReplica
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -44,7 +44,7 @@ Scenario = Callable[[System], Awaitable[Any]]
 QUICKER = {
     "FOLLOWER_GONE_SECONDS": 12.0,
     "MEMBERSHIP_CHECK_SECONDS": 6.0,
-    "REMEMBERED_EPOCHS": 3,
+    "MAX_EPOCH_TABLE_ENTRIES": 3,
     "SEGMENT_BYTES": 64 << 10,
     "JOURNAL_INDEXED_SEGMENTS": 2,
     "WAL_CHECKPOINT_BYTES": 32 << 10,
@@ -57,7 +57,7 @@ QUICKER = {
 }
 """Bounds that would make a simulation long: they are these there."""
 SLOW_SHARE = 0.3
-"""The share of queries that exceed `SLOW_SECONDS`, in the seeds that have slow queries."""
+"""The share of queries that exceed `SLOW_QUERY_THRESHOLD_SECONDS`, in the seeds that have slow queries."""
 SHORT_HANDOFF_SECONDS = 0.0002
 """About half of the simulated jobs take longer, so the event loop's wait for a thread often times out."""
 LONG_LEASE_SECONDS = 5.0
@@ -114,7 +114,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
     if seed % 4 == 0:
         _slow_down_queries(seed)
     if seed % 3 == 0:
-        limits.HANDOFF_SECONDS = SHORT_HANDOFF_SECONDS
+        limits.WORKER_THREAD_BLOCKING_WAIT_SECONDS = SHORT_HANDOFF_SECONDS
     if seed % 5 == 2:
         options = {"config": Config(lease_seconds=LONG_LEASE_SECONDS), **options}
     in_process.current_boot_id = lambda: bytes(36)
@@ -134,7 +134,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
     async def main() -> Any:
         nonlocal system
         system = System(loop, seed, directory, **options)
-        machine.here, event_log.write_failure = system.machine, system.guest_crashed
+        machine.current_machine, event_log.write_failure = system.machine, system.guest_crashed
         vfs = Vfs(system.machine)
         apsw.connection_hooks.append(closed_with_its_process)
         bucket = system.bucket
@@ -168,7 +168,7 @@ def _slow_down_queries(seed: int) -> None:
     concurrent reads are enough to use the express lane.
     """
     limits.READ_CONNECTIONS = 1
-    chance, start = Random(f"slow queries {seed}"), QueryTracer.start
+    chance, start = Random(f"slow queries {seed}"), QueryTracer.start_query
 
     def start_slowly(self: QueryTracer, *args: Any, **kwargs: Any) -> None:
         start(self, *args, **kwargs)
@@ -178,9 +178,9 @@ def _slow_down_queries(seed: int) -> None:
             and process.name.startswith(("primary:", "replica:", "host:"))
             and chance.random() < SLOW_SHARE
         ):
-            machine.here.sleep(1.2 * limits.SLOW_SECONDS)
+            machine.current_machine.sleep(1.2 * limits.SLOW_QUERY_THRESHOLD_SECONDS)
 
-    QueryTracer.start = start_slowly  # type: ignore[method-assign]
+    QueryTracer.start_query = start_slowly  # type: ignore[method-assign]
 
 
 _find, _read = InProcessReplica.find, InProcessReplica.read
@@ -197,12 +197,12 @@ def _found(place: Path, config: Any) -> InProcessReplica | None:
 
 def _read_and_released(
     copy: InProcessReplica, query: Query, seen: Bookmark | None, seconds: float = 1.0
-) -> tuple[Execution, Bookmark] | None:
+) -> tuple[ExecutionResult, Bookmark] | None:
     """Here all processes are one, in which SQLite has one state of each file: no connection outlives its read."""
     try:
         return _read(copy, query, seen, seconds)
     finally:
-        copy.release()
+        copy.close_idle_connections()
 
 
 def _first(error: BaseException) -> BaseException:

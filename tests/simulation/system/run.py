@@ -227,18 +227,20 @@ async def _half_done(system: System, driver: Driver, name: str) -> str:
     if replicator is None or replicator.core.leader is None:
         return f"{name} is not open"
     core = replicator.core
-    if core.leader.conflicts:
-        raise Violation(f"{name} reports data loss, but no disk was restored: {core.leader.conflicts}")
-    if core.members.following:
+    if core.leader.conflicting_commits:
+        raise Violation(
+            f"{name} reports data loss, but no disk was restored: {core.leader.conflicting_commits}"
+        )
+    if core.members.incoming:
         return f"{name} has two sets of members"
     for member in core.members.current:
         try:
-            held = await system.told(driver.peers, member.follower, m.InspectLog(core.database))
+            held = await system.told(driver.peers, member.follower, m.InspectLog(core.database_id))
         except Error as error:
             return str(error)
         if not isinstance(held, m.LogStatus) or held.incarnation != member.incarnation:
             return f"{member.follower} does not hold {name}: {held}"
-        if held.tail.sequence < core.leader.committed.sequence:
+        if held.tail.sequence < core.leader.commit_position.sequence:
             return f"{member.follower} is behind in {name}"
     return ""
 
@@ -254,10 +256,10 @@ def _check_quiet(system: System, faults: Mapping[str, int]) -> None:
             name.startswith("follower:")
             and actor.service is not None
             and not faults["journal damaged"]
-            and actor.service._logs
-            and actor.service._logs.corrupt_database_ids
+            and actor.service._log_store
+            and actor.service._log_store.corrupt_database_ids
         ):
-            raise Violation(f"{name} gave up {actor.service._logs.corrupt_database_ids} on a sound disk")
+            raise Violation(f"{name} gave up {actor.service._log_store.corrupt_database_ids} on a sound disk")
     rate = system.loop.events / (system.loop.now - 1000)
     if rate > EVENTS_A_SECOND:
         raise Violation(f"{rate:.0f} events a second")

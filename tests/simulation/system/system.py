@@ -26,9 +26,9 @@ from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.ownership import SEGMENT_SUFFIX
 from raylite.actors.host.host import Host
 from raylite.actors.platform import machine
-from raylite.actors.ports.cluster import ActorProcessState, DiskSurvey
-from raylite.actors.ports.peers import Peers
-from raylite.actors.ports.rpc import NOT_RUNNING_REASON, remote, through_host
+from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
+from raylite.actors.ports.peers import PeerActorClient
+from raylite.actors.ports.rpc import NOT_RUNNING_REASON, make_actor_proxy, route_calls_through_host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.replica.replica import Replica
@@ -39,14 +39,14 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import DatabaseExists, Error, Unreachable
-from raylite.policies.hosting import HOST_PREFIX
-from raylite.policies.placement.storage_nodes import HELD_NODES_SCOPE, SurveyScope
+from raylite.policies.hosting import HOST_NAME_PREFIX
+from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, JournalScanScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
-    REGISTRY,
-    ROUTING,
-    FollowerSite,
+    REGISTRY_ACTOR_NAME,
+    ROUTING_ACTOR_NAME,
+    FollowerLocation,
     PrimaryConfig,
     Settings,
     follower_name,
@@ -148,7 +148,7 @@ class System:
 
     async def start(self) -> None:
         """Founds a system: five followers have the registry's log, then the registry starts."""
-        marker.claim(self.bucket, marker.OwnerMarker(SYSTEM, REGISTRY_ID))
+        marker.claim_store(self.bucket, marker.OwnerMarker(SYSTEM, REGISTRY_ID))
         for node in self.nodes:
             self.start_follower(node)
         peers = self.driver("founder", "enam").peers
@@ -165,7 +165,7 @@ class System:
         self.start_routing()
         self.start_registry()
 
-    async def told(self, peers: Peers, follower: str, message: m.ToFollower) -> Payload | None:
+    async def told(self, peers: PeerActorClient, follower: str, message: m.FollowerRequest) -> Payload | None:
         """What a follower answers."""
         answer: bytes = await peers.call(follower, "ask", encode_payload(message), seconds=60.0)
         return decode_payload(answer) if answer else None
@@ -198,22 +198,24 @@ class System:
             cluster = SimulatedCluster(self)
             return Registry(config, self.settings_on(node), surroundings, cluster, sites)
 
-        self.begin(REGISTRY, make, self.somewhere("", avoid))
+        self.begin(REGISTRY_ACTOR_NAME, make, self.somewhere("", avoid))
 
     def start_routing(self, avoid: str = "") -> None:
-        self.begin(ROUTING, lambda node, surroundings: Routing(surroundings), self.somewhere("", avoid))
+        self.begin(
+            ROUTING_ACTOR_NAME, lambda node, surroundings: Routing(surroundings), self.somewhere("", avoid)
+        )
 
     @property
-    def sites(self) -> list[FollowerSite]:
+    def sites(self) -> list[FollowerLocation]:
         """Where followers run."""
         return [
-            FollowerSite(name, actor.node.name, actor.node.region)
+            FollowerLocation(name, actor.node.name, actor.node.region)
             for name, actor in (self.actors | self.stopped).items()
             if name.startswith("follower:")
         ]
 
     @property
-    def staying_sites(self) -> list[FollowerSite]:
+    def staying_sites(self) -> list[FollowerLocation]:
         """The sites on nodes that do not drain."""
         return [site for site in self.sites if site.node not in self.drains]
 
@@ -223,8 +225,8 @@ class System:
         return {
             service.name: (actor, service)
             for name, actor in self.actors.items()
-            if name.startswith(HOST_PREFIX) and actor.up.is_set()
-            for service in actor.service.guests.running()
+            if name.startswith(HOST_NAME_PREFIX) and actor.up.is_set()
+            for service in actor.service.guests.running_services()
         }
 
     def find(self, name: str) -> tuple[Actor, Any] | None:
@@ -241,7 +243,7 @@ class System:
         actor, service = self.guests[name]
         context = contextvars.copy_context()
         context.run(running.set, actor.process)
-        context.run(service.surroundings.crash, Unreachable(name, "a simulated fault"))
+        context.run(service.environment.crash, Unreachable(name, "a simulated fault"))
 
     def guest_crashed(self, name: str, error: BaseException) -> None:
         """Record a guest's failure. This stands in for the log."""
@@ -363,7 +365,7 @@ class System:
         actor: str,
         method: str,
         *arguments: object,
-        seconds: float = limits.CALL_SECONDS,
+        seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> Any:
         """Call an actor's method, with the delays and failures of a Ray call."""
         try:
@@ -409,12 +411,12 @@ class SimulatedSurroundings:
 
     def __init__(self, system: System, process: Process) -> None:
         self._system, self._process = system, process
-        self.peers = Peers(partial(system.call, process))
+        self.peers = PeerActorClient(partial(system.call, process))
 
-    def host(self) -> str:
+    def node_address(self) -> str:
         return self._process.node
 
-    async def ensure_spare_worker(self, mark: Path) -> None:
+    async def ensure_spare_worker_process(self, mark: Path) -> None:
         """Processes start fast enough."""
 
     def start_log_file(self, folder: Path, actor: str) -> None:
@@ -423,7 +425,7 @@ class SimulatedSurroundings:
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Nobody looks."""
 
-    def leave(self) -> None:
+    def request_exit(self) -> None:
         self._system.left(self._process)
 
     def exit(self) -> None:
@@ -433,15 +435,15 @@ class SimulatedSurroundings:
         self._system.crashed(self._process, error)
 
     async def replace_registry(self, node: str) -> None:
-        registry = self._system.actors[REGISTRY]
+        registry = self._system.actors[REGISTRY_ACTOR_NAME]
         if registry.node.name == node:
-            self._system.end(REGISTRY)
+            self._system.end(REGISTRY_ACTOR_NAME)
             self._system.start_registry(node)
 
-    async def store_policy(self, policy: bytes) -> None:
+    async def store_routing_policy(self, policy: bytes) -> None:
         """There is none."""
 
-    async def load_policy(self) -> bytes:
+    async def load_routing_policy(self) -> bytes:
         return b""
 
 
@@ -451,11 +453,11 @@ class SimulatedCluster:
     def __init__(self, system: System) -> None:
         self._system = system
 
-    def actor(self, kind, name, *, host="", seconds=limits.CALL_SECONDS):
-        return remote(kind, through_host(self.call_process, host), name, seconds)
+    def actor_proxy(self, kind, name, *, host="", seconds=limits.ACTOR_CALL_TIMEOUT_SECONDS):
+        return make_actor_proxy(kind, route_calls_through_host(self.call_process, host), name, seconds)
 
     async def call_process(
-        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
+        self, actor: str, method: str, *arguments: object, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
     ) -> Any:
         process = running.get()
         assert process is not None, "the registry calls"
@@ -470,9 +472,9 @@ class SimulatedCluster:
             system.somewhere(region, avoid, node),
         )
 
-    async def hosts(self):
+    async def host_names(self):
         await asyncio.sleep(self._system.network.latency())
-        return [name for name in self._system.actors if name.startswith(HOST_PREFIX)]
+        return [name for name in self._system.actors if name.startswith(HOST_NAME_PREFIX)]
 
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
@@ -497,17 +499,17 @@ class SimulatedCluster:
             system.somewhere(region, avoid),
         )
 
-    async def kill(self, actor: str) -> None:
+    async def kill_actor(self, actor: str) -> None:
         await asyncio.sleep(self._system.network.latency())
         if actor.startswith("follower:") and actor in self._system.actors:
             self._system.stopped[actor] = self._system.actors[actor]
         self._system.end(actor)
 
-    async def copies(self) -> Sequence[str]:
+    async def dedicated_actor_names(self) -> Sequence[str]:
         await asyncio.sleep(self._system.network.latency())
         return [name for name in self._system.actors if name.startswith(("primary:", "replica:"))]
 
-    async def whereabouts(self, actor: str) -> ActorProcessState:
+    async def actor_process_state(self, actor: str) -> ActorProcessState:
         await asyncio.sleep(self._system.network.latency())
         found = self._system.actors.get(actor)
         if found is None:
@@ -515,15 +517,17 @@ class SimulatedCluster:
         is_up = found.up.is_set()
         return ActorProcessState(found.node.name, not is_up, found.process.pid if is_up else 0)
 
-    async def publish(self, table: RoutingTable) -> None:
+    async def publish_routing_table(self, table: RoutingTable) -> None:
         self._system.start_routing()
-        await self.actor(Routing, ROUTING).publish(table)
+        await self.actor_proxy(Routing, ROUTING_ACTOR_NAME).publish(table)
 
-    async def published(self) -> int:
-        return await self.actor(Routing, ROUTING, seconds=limits.LIVENESS_CHECK_SECONDS).published()
+    async def routing_table_version(self) -> int:
+        return await self.actor_proxy(
+            Routing, ROUTING_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_SECONDS
+        ).published()
 
-    async def replace_routing(self) -> None:
-        await self.kill(ROUTING)
+    async def replace_routing_actor(self) -> None:
+        await self.kill_actor(ROUTING_ACTOR_NAME)
         self._system.start_routing()
 
     async def nodes(self) -> list[Named]:
@@ -531,7 +535,7 @@ class SimulatedCluster:
         alive = (node for node in self._system.nodes.values() if node.up)
         return [Named(node.name, node.region, draining=node.name in self._system.drains) for node in alive]
 
-    async def draining(self):
+    async def draining_nodes(self):
         return dict(self._system.drains)
 
     async def request_drain(self, node, is_requested):
@@ -541,29 +545,33 @@ class SimulatedCluster:
         else:
             self._system.drains.pop(node, None)
 
-    async def gateways(self):
+    async def gateway_names(self):
         return []
 
     async def move_gateway(self, name, node):
         raise AssertionError("the simulation has no gateway")
 
-    async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
+    async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:
         """Start those that the registry has stopped. Killed ones begin again by themselves."""
         for site in sites:
             if actor := self._system.stopped.pop(site.follower, None):
                 self._system.begin(actor.name, actor.make, actor.node)
 
-    async def survey(
-        self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
-    ) -> DiskSurvey:
+    async def scan_disks_and_start_followers(
+        self,
+        sites: Sequence[FollowerLocation],
+        *,
+        spare: bool,
+        scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+    ) -> DiskScanResult:
         """Start extra followers only for those that drain, because a simulated node that is down returns."""
         system = self._system
         while spare and system.drains and len(staying := system.staying_sites) < limits.FOLLOWERS:
             used = Counter(site.node for site in staying)
             system.start_follower(min(used, key=used.__getitem__), follower_name(len(system.sites)))
-        return DiskSurvey(tuple(system.sites))
+        return DiskScanResult(tuple(system.sites))
 
-    async def note_registry_members(self, members: Members) -> None:
+    async def store_registry_members(self, members: Members) -> None:
         self._system.members = members
 
 
@@ -571,7 +579,11 @@ class Driver:
     """A program that uses the system from a region, over the real router. All that it does is to run in `start`."""
 
     def __init__(self, system: System, process: Process, region: str, settings: Settings) -> None:
-        self.region, self.process, self.peers = region, process, Peers(partial(system.call, process))
+        self.region, self.process, self.peers = (
+            region,
+            process,
+            PeerActorClient(partial(system.call, process)),
+        )
         self._loop, self._context = system.loop, contextvars.copy_context()
         self._context.run(running.set, process)
         self._runtime: Runtime = self._context.run(partial(Runtime, settings, peers=self.peers))
@@ -585,10 +597,10 @@ class Driver:
         while True:
             with contextlib.suppress(Error):
                 with contextlib.suppress(DatabaseExists):
-                    await self.peers.call(REGISTRY, "create", name, self.region, "", "auto")
-                found: DatabaseEntry = await self.peers.call(REGISTRY, "lookup", name)
+                    await self.peers.call(REGISTRY_ACTOR_NAME, "create", name, self.region, "", "auto")
+                found: DatabaseEntry = await self.peers.call(REGISTRY_ACTOR_NAME, "lookup", name)
                 return found
-            await asyncio.sleep(limits.RETRY_SECONDS)
+            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
     async def connect(self, name: str, region: str = "") -> AsyncDatabase:
         """As `raylite.connect_async(name, create=True, region=region)`."""

@@ -31,10 +31,10 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
-from raylite.policies.features.calls import PYTHON_VERSION, Call, call_label
-from raylite.policies.query import Answer, Dialect, Failure, Mode, Statement, from_failure
+from raylite.policies.features.calls import PYTHON_VERSION, Call, call_label_sql
+from raylite.policies.query import Answer, Dialect, Failure, Mode, Statement, error_from_failure
 from raylite.policies.system import primary_name
-from raylite.router.features.calls.pickling import dump_request
+from raylite.router.features.calls.pickling import pickle_request
 
 SHARED = Config(placement="shared", hosts_per_node=1)
 
@@ -58,10 +58,11 @@ async def counter(database):
 
 
 def raw_call(database, function, *arguments, **fields):
-    code = dump_request(function, with_own_code=True)
+    code = pickle_request(function, with_own_code=True)
     call = Call(
-        database.asker.database_id, Mode.RUN, (Statement(call_label("f")),), "", 5.0, True, code=code, digest=code,
-        arguments=pickle.dumps(arguments), python=PYTHON_VERSION,
+        database.asker.database_id, Mode.RUN, (Statement(call_label_sql("f")),), "", 5.0, True,
+        pickled_function=code, function_digest=code,
+        pickled_arguments=pickle.dumps(arguments), python_version=PYTHON_VERSION,
     )  # fmt: skip
     return msgspec.structs.replace(call, **fields)
 
@@ -70,7 +71,7 @@ async def send(system, call):
     """Hand one attempt to the primary, as the client's retries do."""
     answer = await system.told(system.driver("sender", "enam").peers, primary_name("shop"), call)
     if isinstance(answer, Failure):
-        raise from_failure(answer)
+        raise error_from_failure(answer)
     return answer
 
 
@@ -78,13 +79,13 @@ async def send(system, call):
 def test_failing_calls_neither_undo_nor_rerun_the_others_of_their_commit(config):
     async def use(system, driver):
         database = await warm(driver)
-        before = core_of(system).committed.sequence
+        before = core_of(system).commit_position.sequence
         endings = ["return", "raise", "return", "rollback", "return", "abort"]
         found = await together(*(database.call(increment, *one) for one in enumerate(endings)))
         assert [found[0], *found[2:5]] == [1, 2, None, 3]
         assert (type(found[1]), type(found[5])) == (LookupError, ConstraintError)
         assert [runs[one] for one in enumerate(endings)] == [1] * len(endings)
-        assert core_of(system).committed.sequence == before + 1
+        assert core_of(system).commit_position.sequence == before + 1
         assert await counter(database) == 3
 
     used(use, config=config)
@@ -96,7 +97,7 @@ def test_call_that_reaches_its_process_late_survives_a_rollback_by_the_next_call
     async def use(system, driver):
         database = await warm(driver)
         for number in range(1, 21):
-            delay = limits.SLOW_SECONDS * (0.9 + number / 50)
+            delay = limits.SLOW_QUERY_THRESHOLD_SECONDS * (0.9 + number / 50)
             function_processes.lateness = lambda is_idle, delay=delay: delay if is_idle else 0.0
             found = await together(database.call(increment, number), database.call(increment, 0, "abort"))
             assert (found[0], type(found[1])) == (number, ConstraintError)
@@ -107,9 +108,9 @@ def test_call_that_reaches_its_process_late_survives_a_rollback_by_the_next_call
 
 def test_call_that_is_too_large_to_record_runs_again_after_a_rollback_by_the_next_call():
     async def use(system, driver):
-        database, limits.GROUP_COMMIT_BYTES = await warm(driver), 1000
+        database, limits.MAX_GROUP_COMMIT_RESULT_BYTES = await warm(driver), 1000
         add = "UPDATE counter SET n = n + 1"
-        statements = (add, f"{add} -- {'x' * limits.GROUP_COMMIT_BYTES}", f"{add} RETURNING n")
+        statements = (add, f"{add} -- {'x' * limits.MAX_GROUP_COMMIT_RESULT_BYTES}", f"{add} RETURNING n")
         found = await together(database.call(run_sql, *statements), database.call(increment, 0, "abort"))
         assert (found[0], type(found[1])) == ([(3,)], ConstraintError)
         assert (await counter(database), runs[statements]) == (3, 2)
@@ -165,7 +166,7 @@ def test_slow_function_lets_the_earlier_calls_of_its_group_commit():
             for arguments, seconds in (((1,), 30), ((2, "hang"), 6), ((3,), 3))
         ]
         assert await first == 1
-        assert machine.boottime() - began < 2 * limits.CALL_GROUP_WAIT_SECONDS
+        assert machine.boottime() - began < 2 * limits.FUNCTION_GROUP_COMMIT_WAIT_SECONDS
         assert [type(one) for one in await together(*rest)] == [LimitExceeded, Overloaded]
         assert (runs[(1,)], runs[2, "hang"], runs[(3,)], await counter(database)) == (1, 2, 0, 1)
 
@@ -266,7 +267,7 @@ def test_only_a_call_of_a_python_client_runs_code():
         database = await create_counter(driver, "shop")
         call = raw_call(database, increment, 1)
         with pytest.raises(StatementError, match="syntax error"):
-            await database.execute(call.statements[0].sql, (call.code, call.arguments))
+            await database.execute(call.statements[0].sql, (call.pickled_function, call.pickled_arguments))
         for fields in ({"only_reads": True}, {"dialect": Dialect.D1}, {"transaction": b"t"}):
             with pytest.raises(NotAllowed):
                 await send(system, msgspec.structs.replace(call, **fields))
@@ -274,7 +275,7 @@ def test_only_a_call_of_a_python_client_runs_code():
             UnsupportedVersion,
             match=f"bytecode for cpython 2.7, but the primary's node runs {PYTHON_VERSION}",
         ):
-            await send(system, msgspec.structs.replace(call, python="cpython 2.7"))
+            await send(system, msgspec.structs.replace(call, python_version="cpython 2.7"))
         assert not started
 
     used(use)
@@ -283,7 +284,7 @@ def test_only_a_call_of_a_python_client_runs_code():
 def test_time_limit_starts_when_the_process_is_ready_and_writes_do_not_wait_for_that():
     async def use(system, driver):
         database = await create_counter(driver, "shop")
-        function_processes.START_SECONDS, machine.here.random = 5.0, lambda: 0.9
+        function_processes.START_SECONDS, machine.current_machine.random = 5.0, lambda: 0.9
         call = asyncio.ensure_future(database.call(increment, 1))
         with pytest.raises(Overloaded, match="waiting for a process"):
             await database.call(increment, 2, timeout=1)
@@ -317,7 +318,7 @@ def test_running_call_is_listed_and_can_be_cancelled():
         await asyncio.sleep(1)
         (running,) = await driver.peers.call(primary_name("shop"), "queries")
         assert running.sql == "CALL increment"
-        await driver.peers.call(primary_name("shop"), "cancel", running.number)
+        await driver.peers.call(primary_name("shop"), "cancel", running.query_id)
         with pytest.raises(Cancelled):
             await call
         assert await database.call(increment, 2) == 1
@@ -422,15 +423,15 @@ def test_process_starts_the_next_quick_call_of_a_group_by_itself(monkeypatch):
 
 
 def test_call_that_is_rejected_after_its_process_started_it_writes_nothing(monkeypatch):
-    following = CallGroup._following
+    following = CallGroup._peek_next_call
 
     def expire_after_the_offer(group):
         call = following(group)
-        if call is not None and pickle.loads(call.arguments)[0] == "late":
-            group._later[0].deadline = 0.0
+        if call is not None and pickle.loads(call.pickled_arguments)[0] == "late":
+            group._unstarted_jobs[0].deadline = 0.0
         return call
 
-    monkeypatch.setattr(CallGroup, "_following", expire_after_the_offer)
+    monkeypatch.setattr(CallGroup, "_peek_next_call", expire_after_the_offer)
 
     async def use(system, driver):
         database = await warm(driver)

@@ -35,12 +35,12 @@ def test_cursor_waits_for_a_quorum_of_the_writes_that_it_has_read() -> None:
             disk.sync_seconds = 0.5
         commit_index = core_of(system).leader.commit_index
         write = asyncio.create_task(insert(database, 11))
-        await until(lambda: commit_index.uncommitted)
+        await until(lambda: commit_index.uncommitted_chunk_count)
         opening = asyncio.create_task(database.prepare(ALL).stream())
-        await until(cursors.any_open)
-        assert commit_index.uncommitted, "the statement has read a write that has no quorum"
+        await until(cursors.has_open_cursors)
+        assert commit_index.uncommitted_chunk_count, "the statement has read a write that has no quorum"
         async with await opening as stream:
-            assert not commit_index.uncommitted
+            assert not commit_index.uncommitted_chunk_count
             assert [row async for row in stream.rows()] == [*EXPECTED, (11,)]
         await write
 
@@ -56,7 +56,7 @@ def test_cursor_survives_broken_connections_and_reports_a_failover() -> None:
             await asyncio.sleep(system.network.latency())
             system.network.reset(driver.process)
         assert found == EXPECTED
-        await until(lambda: not cursors.any_open() and not [*cursors.folder.iterdir()], 90)
+        await until(lambda: not cursors.has_open_cursors() and not [*cursors.spool_folder.iterdir()], 90)
 
         stream = await database.prepare(ALL).stream()
         assert await anext(stream) == EXPECTED[:2]

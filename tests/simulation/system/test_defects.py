@@ -30,9 +30,9 @@ from tests.unit.actors.writer.test_file import Copy
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import MembershipChange
 from raylite.actors.core.log import StoredLog
-from raylite.actors.core.log_effects import StoreBootstrap
+from raylite.actors.core.log_effects import StoreInitialMembers
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.core.primary import PrimaryCore, PrimaryPhase
+from raylite.actors.core.primary import PrimaryPhase, PrimaryStateMachine
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.features.calls.group import CallGroup
 from raylite.actors.features.calls.recording import QueryRecording
@@ -42,7 +42,7 @@ from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper, initial_log_base
-from raylite.actors.registry.repair.audit import FollowerAudit
+from raylite.actors.registry.repair.audit import FollowerLogAudit
 from raylite.actors.replica import database as replica_copy
 from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.writer.checkpointer import Checkpointer
@@ -72,14 +72,14 @@ def _founded_anew(patch: Patch) -> None:
     """With it go what keeps a follower from being told late, and an empty log from being believed."""
 
     def found(self: StoredLog, members: Any, base: Any) -> Any:
-        if self.index.members is not None:
+        if self.log_index.members is not None:
             return []
         if base is not None:
             return self.rebase(base)
-        self.index = LogIndex(self.index.base, members)
-        return [StoreBootstrap(members)]
+        self.log_index = LogIndex(self.log_index.base_position, members)
+        return [StoreInitialMembers(members)]
 
-    adopt = Takeover._adopt  # pyright: ignore[reportPrivateUsage]
+    adopt = Takeover._try_adopt_log  # pyright: ignore[reportPrivateUsage]
 
     def adopted(self: Takeover, now: float) -> Any:
         for member, one in self.promises.items():
@@ -89,23 +89,23 @@ def _founded_anew(patch: Patch) -> None:
 
     patch.setattr(StoredLog, "bootstrap", found)
     patch.setattr(MembershipChange, "propose_current_members", _nothing)
-    patch.setattr(Takeover, "_adopt", adopted)
+    patch.setattr(Takeover, "_try_adopt_log", adopted)
 
 
 def _forgets_proposals(patch: Patch) -> None:
-    def replayed(self: PrimaryCore) -> Any:
+    def replayed(self: PrimaryStateMachine) -> Any:
         if self.phase is PrimaryPhase.REPLAYING:
             self.phase = PrimaryPhase.OPEN
         return []
 
-    patch.setattr(PrimaryCore, "replayed", replayed)
+    patch.setattr(PrimaryStateMachine, "on_replay_finished", replayed)
 
 
 def _leaves_sleepers(patch: Patch) -> None:
-    async def step(_: FollowerAudit) -> bool:
+    async def step(_: FollowerLogAudit) -> bool:
         return True
 
-    patch.setattr(FollowerAudit, "step", step)
+    patch.setattr(FollowerLogAudit, "audit_next_page", step)
 
 
 def _keeps_damaged_copies(patch: Patch) -> None:
@@ -136,7 +136,7 @@ def _drops_sqlites_locks(patch: Patch) -> None:
     snapshot = PrimaryFile.snapshot
 
     def opened_and_closed(self: PrimaryFile) -> Any:
-        os.close(os.open(self._generation.database, os.O_RDONLY))  # pyright: ignore[reportPrivateUsage]
+        os.close(os.open(self._file_generation.database_path, os.O_RDONLY))  # pyright: ignore[reportPrivateUsage]
         return snapshot(self)
 
     patch.setattr(PrimaryFile, "snapshot", opened_and_closed)
@@ -189,13 +189,13 @@ def _lets_others_in(patch: Patch) -> None:
             submit(self, request)
         else:
             self._priority_queue.push(request)  # pyright: ignore[reportPrivateUsage]
-            self._schedule()  # pyright: ignore[reportPrivateUsage]
+            self._start_queued_jobs()  # pyright: ignore[reportPrivateUsage]
 
     patch.setattr(Writer, "submit", overtake)
 
 
 def _keeps_what_was_left(patch: Patch) -> None:
-    patch.setattr(TransactionManager, "_disconnected", _nothing)
+    patch.setattr(TransactionManager, "_on_client_disconnected", _nothing)
 
 
 def _forgets_commits(patch: Patch) -> None:
@@ -215,7 +215,7 @@ def _replicates_stuck_writes(patch: Patch) -> None:
 
 def _does_not_cancel_lost_writes(patch: Patch) -> None:
     def settle(self: PrimaryFile, _query: Any) -> Any:
-        return self.skip()
+        return self.build_skipped_result()
 
     patch.setattr(PrimaryFile, "resolve_key", settle)
 
@@ -231,18 +231,18 @@ def _never_pauses_reads(patch: Patch) -> None:
     patch.setattr(QueryDispatcher, "needs_wal_restart", _nothing)
 
 
-def _has_no_express_lane(patch: Patch) -> None:
+def _has_no_short_read_connection(patch: Patch) -> None:
     create = ReadPool.__init__
 
     def without_lane(self: ReadPool, *args: Any, **kwargs: Any) -> None:
         create(self, *args, **kwargs)
-        self._free_express_connections.clear()  # pyright: ignore[reportPrivateUsage]
+        self._free_short_read_connections.clear()  # pyright: ignore[reportPrivateUsage]
 
     patch.setattr(ReadPool, "__init__", without_lane)
 
 
 def _counts_on_the_loop(patch: Patch) -> None:
-    patch.setattr(hints, "_COUNT", re.compile(r"(?!)"))
+    patch.setattr(hints, "_COUNT_CALL_PATTERN", re.compile(r"(?!)"))
 
 
 def _records_rolled_back_changes(patch: Patch) -> None:
@@ -266,7 +266,9 @@ def _records_calls_only_at_first(patch: Patch) -> None:
 
 def _replays_discarded_recordings(patch: Patch) -> None:
     replay = QueryRecording.replay
-    patch.setattr(QueryRecording, "replay", lambda self, file: self._steps is None or replay(self, file))
+    patch.setattr(
+        QueryRecording, "replay", lambda self, file: self._queries_and_outcomes is None or replay(self, file)
+    )
 
 
 DEFECTS: list[Defect] = [
@@ -365,7 +367,7 @@ DEFECTS: list[Defect] = [
     ),
     Defect(
         "slow reads block fast reads",
-        _has_no_express_lane,
+        _has_no_short_read_connection,
         test_reads.test_slow_reads_block_neither_fast_reads_nor_writes,
     ),
     Defect(

@@ -17,8 +17,8 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.registry.repair.audit import followers_of
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
-from raylite.policies.status import BLOCKED_STATE, DrainStatus
-from raylite.policies.system import REGISTRY, ROUTING
+from raylite.policies.status import PRIMARY_BLOCKED_STATE, DrainStatus
+from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 from raylite.router.admin.draining import poll_drain_status
 
 NODE, FOLLOWER = "node-0", "follower:0"
@@ -34,8 +34,8 @@ def everything_on_the_node(system):
 async def populated(system, driver, **placements):
     """Put the control actors and these databases on the node. Return the databases, which have its follower."""
     with everything_on_the_node(system):
-        system.end(REGISTRY)
-        system.end(ROUTING)
+        system.end(REGISTRY_ACTOR_NAME)
+        system.end(ROUTING_ACTOR_NAME)
         system.start_registry()
         system.start_routing()
         databases = [await created(driver, name, "disabled", mode) for name, mode in placements.items()]
@@ -49,8 +49,8 @@ async def members(driver, name):
 
 
 async def hibernate(system, driver, name):
-    registry, entry = system.service(REGISTRY), await ask(driver, "lookup", name)
-    registry.hibernate_now = lambda: registry._hibernation.hibernate(entry, 0.1, compacts=True)
+    registry, entry = system.service(REGISTRY_ACTOR_NAME), await ask(driver, "lookup", name)
+    registry.hibernate_now = lambda: registry._hibernator.hibernate(entry, 0.1, compacts=True)
     await asyncio.sleep(0.2)
     assert await ask(driver, "hibernate_now")
 
@@ -101,9 +101,9 @@ def test_drain_under_load_empties_the_node_and_no_write_fails():
             FOLLOWER,
             "host:enam:0",
             "primary:own",
-            REGISTRY,
+            REGISTRY_ACTOR_NAME,
             "replica:own:enam",
-            ROUTING,
+            ROUTING_ACTOR_NAME,
         ]
         async with writing(*busy):
             assert (await ask(driver, "drain", NODE)).databases == 4
@@ -113,12 +113,16 @@ def test_drain_under_load_empties_the_node_and_no_write_fails():
             assert on_node(system) == []
             overview = await ask(driver, "overview")
             assert overview.drains == (DrainStatus(NODE),)
-            assert (FOLLOWER in overview.actors, overview.tolerated_nodes, overview.crowded) == (
+            assert (
+                FOLLOWER in overview.actors,
+                overview.tolerated_node_losses,
+                overview.followers_share_nodes,
+            ) == (
                 False,
                 2,
                 False,
             )
-            assert (await ask(driver, "lookup", "idle")).asleep
+            assert (await ask(driver, "lookup", "idle")).is_hibernating
             assert FOLLOWER not in followers_of(system.members), "a new registry would look for it"
             assert {"replica:own:enam", "replica:guest:enam"} <= {*system.actors, *system.guests}
             system.power_off(NODE)
@@ -140,7 +144,8 @@ def test_notice_uploads_at_once_and_followers_are_replaced_after_the_node_has_en
         written = str(primary.position)
         system.drains[NODE] = True
         await until(
-            lambda: primary.archive_manager.state().archived == written, 2 * limits.DRAIN_CHECK_SECONDS
+            lambda: primary.archive_manager.state().archived_bookmark == written,
+            2 * limits.DRAIN_CHECK_SECONDS,
         )
         system.power_off(NODE)
         await until(lambda: not system.drains, 20.0)
@@ -161,7 +166,7 @@ def test_drain_on_a_notice_survives_crashes_of_the_registry():
                 lambda: FOLLOWER not in followers_of(system.members),
             ):
                 await until(moment)
-                system.kill(REGISTRY)
+                system.kill(REGISTRY_ACTOR_NAME)
             assert (await drained(driver)).by_ray
         assert on_node(system) == []
 
@@ -224,7 +229,7 @@ def test_primary_serves_until_its_next_node_has_the_database():
 
         def slowly(archive, generation):
             system.loop.park(5.0)
-            downloads.append(advance(archive, generation).applied.sequence)
+            downloads.append(advance(archive, generation).applied_position.sequence)
 
         prefetch.catch_up = slowly
         async with writing(*databases) as durations:
@@ -232,7 +237,7 @@ def test_primary_serves_until_its_next_node_has_the_database():
             await drained(driver)
         assert len(downloads) == 2
         assert all(downloads)
-        assert not any(system.service(f"primary:{name}")._generation.is_new for name in ("own", "guest"))
+        assert not any(system.service(f"primary:{name}")._file_generation.is_new for name in ("own", "guest"))
         assert max(durations) < 3.0
 
     used(use)
@@ -273,7 +278,7 @@ def test_blocked_primary_stays_on_its_node():
         await populated(system, driver, own="dedicated")
         primary = system.service("primary:own")
         blocked = msgspec.structs.replace(
-            await driver.peers.call("primary:own", "status"), state=BLOCKED_STATE
+            await driver.peers.call("primary:own", "status"), state=PRIMARY_BLOCKED_STATE
         )
         primary.status = partial(asyncio.sleep, 0, blocked)
         await ask(driver, "drain", NODE)

@@ -10,7 +10,7 @@ from tests.simulation.system.workload import Ledger, prepared
 
 from raylite.actors.replica.subscription import LogSubscription
 from raylite.policies.errors import DatabaseNotFound
-from raylite.policies.system import REGISTRY
+from raylite.policies.system import REGISTRY_ACTOR_NAME
 
 
 def test_consumer_rebuilds_the_tables_over_a_failover():
@@ -42,7 +42,7 @@ def test_replica_serves_the_feed_and_accepts_a_cursor_that_it_has_not_reached():
         assert [one.new["n"] async for one in lagging.changes(cursor, follow=False)] == [3]
 
         waiting = asyncio.create_task(anext(database.changes((await database.change_feed()).cursor)))
-        await driver.peers.call(REGISTRY, "delete", "shop", seconds=60.0)
+        await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop", seconds=60.0)
         with pytest.raises(DatabaseNotFound):
             await waiting
 

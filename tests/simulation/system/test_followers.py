@@ -30,21 +30,21 @@ from raylite.policies.errors import (
     Error,
     NotAllowed,
 )
-from raylite.policies.system import REGISTRY, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
 
 
 def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
     """A late `Bootstrap` message must not erase the log, or two more absent followers lose an acknowledged write."""
 
     async def scenario(system: System) -> None:
-        await system.actors[REGISTRY].up.wait()
-        registry = system.actors[REGISTRY].service
+        await system.actors[REGISTRY_ACTOR_NAME].up.wait()
+        registry = system.actors[REGISTRY_ACTOR_NAME].service
         assert isinstance(registry, Registry)
         await registry.ready()
         noted, gone = registry._catalogue.insert, list[str]()  # pyright: ignore[reportPrivateUsage]
 
         async def away(entry: Any, former: str) -> Any:
-            here = system.actors[REGISTRY].node
+            here = system.actors[REGISTRY_ACTOR_NAME].node
             names = [one.follower for one in entry.members.current]
             gone.extend(sorted(names, key=lambda name: system.actors[name].node is not here))
             system.power_off(system.actors[gone[3]].node.name)
@@ -58,7 +58,7 @@ def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
             await insert(database, 1)
             nodes = [system.actors[one].node.name for one in gone]
             system.kill(
-                REGISTRY
+                REGISTRY_ACTOR_NAME
             )  # it would tell that follower as soon as it is back; so does the next one for a while
             await asyncio.sleep(10)
             system.power_on(nodes[3])
@@ -71,7 +71,7 @@ def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
                 system.power_on(one)
             for one in (nodes[0], nodes[4]):
                 system.power_off(one)
-            system.kill(REGISTRY)
+            system.kill(REGISTRY_ACTOR_NAME)
             async with asyncio.timeout(5 + limits.RESTART_WAIT_SECONDS):
                 assert await rows(database) == [1, 99]
 
@@ -88,13 +88,13 @@ def test_interrupted_membership_change_finishes_and_allows_the_next() -> None:
         change = asyncio.create_task(
             driver.peers.call(primary_name("shop"), "replace_follower", first, "", seconds=60.0)
         )
-        await until(lambda: core_of(system) and core_of(system).members.following)
+        await until(lambda: core_of(system) and core_of(system).members.incoming)
         system.kill(primary_name("shop"))
         with contextlib.suppress(Error):
             await change
         await insert(database, 1)
         await until(
-            lambda: core_of(system) and core_of(system).leader and not core_of(system).members.following
+            lambda: core_of(system) and core_of(system).leader and not core_of(system).members.incoming
         )
         assert first not in {one.follower for one in core_of(system).members.current}
         system.power_off(system.actors[second].node.name)
@@ -107,7 +107,7 @@ def test_interrupted_membership_change_finishes_and_allows_the_next() -> None:
 
 def test_membership_change_succeeds_while_write_queue_is_full() -> None:
     async def use(system: System, driver: Driver) -> None:
-        limits.WAITING_QUERIES, limits.GROUP_COMMIT_QUERIES = 128, 1
+        limits.WAITING_QUERIES, limits.MAX_GROUP_COMMIT_QUERIES = 128, 1
         database = await prepared(driver, "shop")
         core = core_of(system)
         node = system.actors[primary_name("shop")].node
@@ -177,12 +177,12 @@ def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
         if "asleep" in meanwhile:
             await until(lambda: primary_name("shop") not in system.actors)
         if "deleted" in meanwhile:
-            await driver.peers.call(REGISTRY, "delete", "shop")
-            await asyncio.sleep(2 * limits.FINAL_DROP_SECONDS)
+            await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
+            await asyncio.sleep(2 * limits.REPEAT_DATABASE_DROP_DELAY_SECONDS)
         system.power_on(node)
         await system.actors[away].up.wait()
-        await until(lambda: system.actors[away].service._logs)
-        journal = system.actors[away].service._logs.journal
+        await until(lambda: system.actors[away].service._log_store)
+        journal = system.actors[away].service._log_store.journal
         assert journal.oldest_segment < journal.newest_segment
         await until(lambda: journal.oldest_segment == journal.newest_segment)
         assert "deleted" in meanwhile or await rows(database) == [1]
@@ -198,7 +198,7 @@ def test_hung_follower_does_not_delay_uploads() -> None:
             assert process is not None
             process.pause()
         await insert(database, 1)
-        async with asyncio.timeout(limits.CALL_SECONDS):
+        async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
             assert (await database.span()).newest
 
     used(use)
@@ -213,8 +213,8 @@ def test_follower_memory_is_bounded_without_trimming() -> None:
         def logs(follower: str) -> LogStore:
             service = system.actors[follower].service
             assert isinstance(service, Follower)
-            assert service._logs  # pyright: ignore[reportPrivateUsage]
-            return service._logs  # pyright: ignore[reportPrivateUsage]
+            assert service._log_store  # pyright: ignore[reportPrivateUsage]
+            return service._log_store  # pyright: ignore[reportPrivateUsage]
 
         async def use() -> None:
             system.bucket.error = NotAllowed("Writing to the bucket", "Renew the credentials.")
@@ -222,7 +222,7 @@ def test_follower_memory_is_bounded_without_trimming() -> None:
             for number in range(250):
                 await insert(database, number)
             core = core_of(system)
-            name, followers = core.database, [one.follower for one in core.members.current]
+            name, followers = core.database_id, [one.follower for one in core.members.current]
             system.kill(primary_name("shop"))  # the next one has no more than the end of the log in memory
             await asyncio.sleep(5)
             for number, follower in enumerate(followers[:3], 250):
@@ -230,9 +230,11 @@ def test_follower_memory_is_bounded_without_trimming() -> None:
                 await insert(database, number)
                 await asyncio.sleep(60)
             held = [logs(follower)._logs[name] for follower in followers]  # pyright: ignore[reportPrivateUsage]
-            assert {(one.base.sequence, one.index.tail) for one in held} == {(0, held[-1].index.tail)}
-            assert held[-1].index.tail.sequence > 250
-            assert all(len(one.index.chunks) < 50 for one in held[3:])
+            assert {(one.base_position.sequence, one.log_index.last_entry_position) for one in held} == {
+                (0, held[-1].log_index.last_entry_position)
+            }
+            assert held[-1].log_index.last_entry_position.sequence > 250
+            assert all(len(one.log_index.chunks) < 50 for one in held[3:])
 
         await driver.start(use())
 
@@ -283,7 +285,7 @@ def test_hung_cold_storage_blocks_one_thread_per_follower(monkeypatch: pytest.Mo
         def hangs(*_: object) -> None:
             process = running.get()
             looks.append(process.name if process else "")
-            machine.here.sleep(10_000)
+            machine.current_machine.sleep(10_000)
 
         async def use() -> None:
             databases = [await prepared(driver, name) for name in ("shop", "stock", "staff")]

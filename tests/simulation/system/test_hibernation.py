@@ -17,7 +17,7 @@ from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
 from raylite.policies import limits
-from raylite.policies.system import REGISTRY, ROUTING, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, primary_name
 
 
 def test_hibernating_database_survives_three_successive_disk_losses() -> None:
@@ -45,7 +45,7 @@ def test_repair_wakes_few_databases_at_a_time() -> None:
 
     async def scenario(system: System) -> None:
         driver = system.driver("client", "enam")
-        limits.REPAIR_WAKES_PER_NODE = 1
+        limits.MAX_WAKES_FOR_REPAIR_PER_NODE = 1
         names = [f"shop{number}" for number in range(3 * len(system.nodes))]
 
         def awake() -> int:
@@ -57,8 +57,10 @@ def test_repair_wakes_few_databases_at_a_time() -> None:
             lost = "follower:0"
             before = {one.database_id: one.members for one in entries}
             system.lose_disk(system.actors[lost].node.name)
-            most, registry = 0, system.actors[REGISTRY].service
-            while any(one.members == before[one.database_id] for one in await registry._catalogue.all()):
+            most, registry = 0, system.actors[REGISTRY_ACTOR_NAME].service
+            while any(
+                one.members == before[one.database_id] for one in await registry._catalogue.list_databases()
+            ):
                 most = max(most, awake())
                 await asyncio.sleep(0.5)
             assert 0 < most <= len(system.nodes) + 1
@@ -89,7 +91,7 @@ def test_hung_follower_does_not_delay_waking() -> None:
 
 
 async def _wake(driver: Driver, name: str) -> None:
-    await driver.peers.call(REGISTRY, "wake", name)
+    await driver.peers.call(REGISTRY_ACTOR_NAME, "wake", name)
 
 
 def test_database_wakes_while_routing_actor_hangs() -> None:
@@ -106,7 +108,7 @@ def test_database_wakes_while_routing_actor_hangs() -> None:
                 while primary_name("shop") in system.actors:
                     await asyncio.sleep(0.5)
             await asyncio.sleep(5)
-            routing = system.actors[ROUTING].process
+            routing = system.actors[ROUTING_ACTOR_NAME].process
             assert routing
             routing.pause()
             await database.prepare("INSERT INTO t VALUES (2)").run(timeout=5)
@@ -123,15 +125,15 @@ def test_database_wakes_promptly_while_routing_actor_is_down() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         while primary_name("shop") in system.actors:
-            system.kill(ROUTING)
+            system.kill(ROUTING_ACTOR_NAME)
             await asyncio.sleep(0.05)
         began = system.loop.time()
         writing = asyncio.create_task(insert(database, 2))
         while not writing.done():
-            system.kill(ROUTING)
+            system.kill(ROUTING_ACTOR_NAME)
             await asyncio.sleep(0.05)
         await writing
-        assert system.loop.time() - began < limits.PRIMARY_MISSING_SECONDS
+        assert system.loop.time() - began < limits.PRIMARY_UNRESPONSIVE_SECONDS
         assert await rows(database) == [2]
 
     used(use, rest_seconds=3.0)

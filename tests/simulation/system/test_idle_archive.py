@@ -16,7 +16,7 @@ PRIMARY = primary_name("shop")
 
 def record_requests(system):
     """Return a list that receives each request for the objects of "shop"."""
-    requests, database_id = [], core_of(system).database
+    requests, database_id = [], core_of(system).database_id
     for operation in ("put", "read", "list", "delete"):
         send = getattr(system.bucket, operation)
 
@@ -55,7 +55,7 @@ def test_overdue_sweep_runs_once_after_a_restart():
         limits.DRILL_SECONDS = 1e9
         database = await prepared(driver, "shop")
         await database.span()
-        database_id, sweep, swept = core_of(system).database, RetentionPass.delete_expired, []
+        database_id, sweep, swept = core_of(system).database_id, RetentionPass.delete_expired, []
         RetentionPass.delete_expired = lambda self: swept.append(self._archive.database_id) or sweep(self)
         for node in system.nodes.values():
             node.wall_us = 3 * 86_400 * 10**6

@@ -17,13 +17,13 @@ from raylite.actors.core.on_demand import IDLE_WINDOW_BYTES
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.host import followers
 from raylite.actors.host.host import Host
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.primary import primary as primary_module
 from raylite.actors.replica.replica import Replica
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
-from raylite.policies.hosting import Assignments
+from raylite.policies.hosting import HostAssignments
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import PrimaryConfig, ReplicaConfig, follower_name, primary_or_replica_directory
@@ -56,11 +56,14 @@ class World:
                 self.seen.append((logs, payload))
             return receive(logs, payload)
 
-        async def report_silent(_: Peers, database_ids: list[str]) -> list[str]:
+        async def report_unresponsive_primaries(_: PeerActorClient, database_ids: list[str]) -> list[str]:
             self.reported += database_ids
             return []
 
-        LogStore.receive, Peers.report_silent = record, report_silent  # each scenario has its own process
+        LogStore.receive, PeerActorClient.report_unresponsive_primaries = (
+            record,
+            report_unresponsive_primaries,
+        )  # each scenario has its own process
 
     async def create(self, name: str) -> None:
         database_id, members = f"{len(self.configs) + 1:032x}", []
@@ -78,14 +81,16 @@ class World:
         await self.rows(name, "CREATE TABLE t (n)")
 
     async def open(self, name: str, host: str = HOST) -> None:
-        await self.call(host, "assign", Assignments(next(self._versions), (self.configs[name],)))
+        await self.call(host, "assign", HostAssignments(next(self._versions), (self.configs[name],)))
         await self.call(host, "call_guest", f"primary:{name}", "up")
 
     async def close(self, name: str) -> None:
-        await self.call(HOST, "assign", Assignments(next(self._versions), close=(f"primary:{name}",)))
+        await self.call(
+            HOST, "assign", HostAssignments(next(self._versions), actors_to_close=(f"primary:{name}",))
+        )
 
     async def call(self, host: str, method: str, *arguments: object) -> Any:
-        return await self.peers.call_process(host, method, *arguments, seconds=60.0)
+        return await self.peers.call_actor_process(host, method, *arguments, seconds=60.0)
 
     async def ask(self, name: str, sql: str, host: str = HOST) -> Any:
         is_read = sql.startswith("SELECT")
@@ -105,7 +110,7 @@ class World:
         return self.system.actors[HOST].service.find_guest(f"primary:{name}")
 
     def log(self, number: int, name: str) -> Any:
-        logs = self.system.actors[follower_name(number)].service._logs
+        logs = self.system.actors[follower_name(number)].service._log_store
         return logs._logs.get(self.configs[name].database_id) if logs else None
 
     async def rest(self, seconds: float = 6.0) -> None:
@@ -134,13 +139,13 @@ def test_idle_primary_sends_nothing_and_is_not_missed() -> None:
         await world.rows("shop", "INSERT INTO t VALUES (zeroblob(200000))")
         await world.rest(2.0)
         primary = world.primary("shop")
-        assert all(world.log(one, "shop").committed == primary.position for one in range(5))
+        assert all(world.log(one, "shop").commit_position == primary.position for one in range(5))
         await asyncio.sleep(10)
         status = await world.call(HOST, "call_guest", "primary:shop", "status")
         await asyncio.sleep(1)
         assert (status.answering, status.problems) == (5, ())
         assert primary.replicator.is_idle
-        assert primary.replicator.core.leader.window.size <= IDLE_WINDOW_BYTES
+        assert primary.replicator.core.leader.chunk_window.size_bytes <= IDLE_WINDOW_BYTES
         assert not world.seen
         assert primary.config.database_id not in world.reported
         await world.rows("shop")
@@ -179,12 +184,12 @@ def test_returning_follower_resumes_only_the_databases_that_it_lacks() -> None:
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest()
         assert world.primary("shop").replicator.is_idle
-        assert (await world.call(HOST, "report", 0.0)).silent_followers == ("follower:4",)
+        assert (await world.call(HOST, "report", 0.0)).unresponsive_followers == ("follower:4",)
         assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 4
         world.system.power_on("node-4")
         await until(lambda: world.seen)
         await asyncio.sleep(3)
-        assert world.log(4, "shop").committed == world.primary("shop").position
+        assert world.log(4, "shop").commit_position == world.primary("shop").position
         assert {one.database for _, one in world.seen} == {world.configs["shop"].database_id}
         assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 5
 
@@ -223,7 +228,7 @@ def test_idle_primary_replaces_a_follower_that_is_gone() -> None:
             return "follower:5"
 
         limits.FOLLOWER_GONE_SECONDS, followers.LOG_CHECK_INTERVAL_SECONDS = 8.0, 5.0
-        type(world.primary("shop").registrar()).substitute = substitute
+        type(world.primary("shop").registrar()).choose_replacement_follower = substitute
         await world.rest(3.0)
         world.system.power_off("node-4")
         core = world.primary("shop").replicator.core
@@ -241,10 +246,10 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
         position = world.primary("shop").position
         assert await world.call(HOST, "call_guest", "primary:shop", "quiesce", database_id, 1.0, True)
         directory = world.primary("shop")._directory
-        assert directory.read_record().applied == position
+        assert directory.read_file_metadata().applied_position == position
         await world.close("shop")
         await world.rest(3.0)
-        assert all(world.log(one, "shop").base == position for one in range(5))
+        assert all(world.log(one, "shop").base_position == position for one in range(5))
         await world.open("shop")
         assert sum(isinstance(one, m.Promise) for _, one in world.seen) <= 5
         appends = [(name, one) for name, one in world.seen if isinstance(one, m.Append)]
@@ -255,7 +260,7 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
 
 def test_settled_guest_that_is_not_closed_asks_for_a_restart() -> None:
     async def use(world: World) -> None:
-        limits.QUIESCED_RESTART_SECONDS = 2.0
+        limits.RESTART_AFTER_QUIESCE_SECONDS = 2.0
         await world.rest(1.0)
         database_id = world.configs["shop"].database_id
         assert await world.call(HOST, "call_guest", "primary:shop", "quiesce", database_id, 0.5, False)
@@ -268,25 +273,25 @@ def test_settled_guest_that_is_not_closed_asks_for_a_restart() -> None:
 def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() -> None:
     async def use(world: World) -> None:
         system, database_id = world.system, world.configs["shop"].database_id
-        endpoint, lookups, missed = Peers.endpoint, [], []
+        endpoint, lookups, missed = PeerActorClient.endpoint, [], []
 
-        async def locate(surroundings: Peers, actor: str) -> Any:
+        async def locate(surroundings: PeerActorClient, actor: str) -> Any:
             if actor != "primary:shop":
                 return await endpoint(surroundings, actor)
             lookups.append(actor)
             if world.primary("shop") is None:
                 raise Unreachable(actor, "it is closed")
-            return await surroundings.call_process(HOST, "call_guest", actor, "endpoint")
+            return await surroundings.call_actor_process(HOST, "call_guest", actor, "endpoint")
 
-        async def report_missing(_: Peers, database: str) -> None:
+        async def report_primary_missing(_: PeerActorClient, database: str) -> None:
             missed.append(database)
 
-        Peers.endpoint, Peers.report_missing = locate, report_missing
+        PeerActorClient.endpoint, PeerActorClient.report_primary_missing = locate, report_primary_missing
         guest, own = (ReplicaConfig(database_id, "shop", one, f"replica-{one}") for one in ("enam", "weur"))
-        await world.call(OTHER, "assign", Assignments(50, (guest,)))
+        await world.call(OTHER, "assign", HostAssignments(50, (guest,)))
         await world.call(OTHER, "call_guest", "replica:shop:enam", "up")
         replica = system.actors[OTHER].service.find_guest("replica:shop:enam")
-        assert replica._local.is_open
+        assert replica._replica_database.is_open
         node = system.nodes["node-1"]
         system.begin(
             "own", lambda _, surroundings: Replica(own, system.settings_on(node), surroundings), node
@@ -321,7 +326,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
 def test_guest_stops_at_any_moment_and_concurrently(seconds: float) -> None:
     async def use(world: World) -> None:
         await world.close("shop")
-        await world.call(HOST, "assign", Assignments(50, (world.configs["shop"],)))
+        await world.call(HOST, "assign", HostAssignments(50, (world.configs["shop"],)))
         await asyncio.sleep(seconds)
         stops = [world.call(HOST, "call_guest", "primary:shop", "stop") for _ in range(3)]
         await asyncio.gather(*stops)
@@ -340,7 +345,7 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
     async def use(world: World) -> None:
         await world.rest(3.0)
         receive, loop, primary = LogStore.receive, world.system.loop, world.primary("shop")
-        deaf = [world.system.actors[follower_name(one)].service._logs for one in range(losing)]
+        deaf = [world.system.actors[follower_name(one)].service._log_store for one in range(losing)]
         before, lost_until = primary.position, loop.time() + 0.2
 
         def lose(logs: LogStore, payload: Any) -> Any:
@@ -352,7 +357,7 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest(3.0)
         assert primary.position != before
-        assert all(world.log(one, "shop").committed == primary.position for one in range(5))
+        assert all(world.log(one, "shop").commit_position == primary.position for one in range(5))
         assert primary.replicator.is_idle
 
     hosted(use)
@@ -361,14 +366,14 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
 def test_superseded_idle_primary_stops_without_a_query_and_drops_its_replica() -> None:
     async def use(world: World) -> None:
         followers.LOG_CHECK_INTERVAL_SECONDS = 4.0
-        endpoint, hosts = Peers.endpoint, [HOST]
+        endpoint, hosts = PeerActorClient.endpoint, [HOST]
 
-        async def locate(surroundings: Peers, actor: str) -> Any:
+        async def locate(surroundings: PeerActorClient, actor: str) -> Any:
             if actor != "primary:shop":
                 return await endpoint(surroundings, actor)
-            return await surroundings.call_process(hosts[-1], "call_guest", actor, "endpoint")
+            return await surroundings.call_actor_process(hosts[-1], "call_guest", actor, "endpoint")
 
-        Peers.endpoint = locate
+        PeerActorClient.endpoint = locate
         config = ReplicaConfig(world.configs["shop"].database_id, "shop", "weur", "replica-weur")
         system, node = world.system, world.system.nodes["node-1"]
         system.begin(

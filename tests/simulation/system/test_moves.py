@@ -130,7 +130,9 @@ def test_script_in_flight_to_a_stopping_primary_is_retried(placement, cause):
 def test_backlog_of_scripts_does_not_prevent_a_move():
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
-        system.service(PRIMARY)._dispatcher.writer._schedule = lambda: None  # its queue never advances
+        system.service(PRIMARY)._dispatcher.writer._start_queued_jobs = lambda: (
+            None
+        )  # its queue never advances
         scripts = asyncio.gather(*(script(database, number, None) for number in range(5)))
         await asyncio.sleep(0.1)
         async with asyncio.timeout(10):
@@ -145,7 +147,7 @@ def test_script_in_flight_at_a_crash_is_not_retried():
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
         position = (primary := system.service(PRIMARY)).position
-        primary._dispatcher._release = lambda *arguments: None
+        primary._dispatcher._send_held_response = lambda *arguments: None
         running = asyncio.create_task(script(database, 1, None))
         await until(lambda: primary.position != position)
         system.kill(PRIMARY)
@@ -172,13 +174,13 @@ def test_request_outlasts_a_move_that_is_abandoned(request_, tmp_path):
             async def draining(*arguments):
                 if not drains:
                     drains.append(1)
-                    primary._dispatcher.drained_until = system.loop.now + 1
+                    primary._dispatcher.rejects_queries_until = system.loop.now + 1
                 return await original(*arguments)
 
             setattr(owner, method, draining)
 
         if request_ == "import":
-            drain_during(imports.Imports, "_run")
+            drain_during(imports.ImportRequestHandler, "_run_import")
             await import_file(database, 2, tmp_path)
         else:
             await insert(database, 2)
@@ -193,14 +195,14 @@ def test_request_outlasts_a_move_that_is_abandoned(request_, tmp_path):
 def test_move_waits_for_the_checksum_of_an_import(tmp_path):
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
-        compare, comparing = imports.Import.verify_digest, asyncio.Event()
+        compare, comparing = imports.FileImport.verify_digest, asyncio.Event()
 
         async def slowly(self, digest):
             comparing.set()
             await asyncio.sleep(1)
             await compare(self, digest)
 
-        imports.Import.verify_digest = slowly
+        imports.FileImport.verify_digest = slowly
         running = asyncio.create_task(import_file(database, 1, tmp_path))
         await comparing.wait()
         await move(system, driver)
@@ -214,15 +216,15 @@ def test_move_waits_for_the_checksum_of_an_import(tmp_path):
 def test_long_transfer_starts_again_after_a_move(request_, tmp_path):
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
-        ask_way = TransferPeer.ask
+        ask_way = TransferPeer.send_read_only_request
 
         async def opened_slowly(way, request, kind):
-            reply, TransferPeer.ask = await ask_way(way, request, kind), ask_way
+            reply, TransferPeer.send_read_only_request = await ask_way(way, request, kind), ask_way
             await asyncio.sleep(1.5 * database.seconds)
             await move(system, driver)
             return reply
 
-        TransferPeer.ask = opened_slowly
+        TransferPeer.send_read_only_request = opened_slowly
         await request_(database, 1, tmp_path)
         assert await rows(database) == [1]
 

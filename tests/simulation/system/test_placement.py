@@ -17,29 +17,29 @@ from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.lifecycle import hibernation
 from raylite.actors.registry.placement import balancer
 from raylite.actors.registry.placement.moves import DatabaseMover
-from raylite.actors.registry.placement.reconciler import Reconciler
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.repair import audit
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.hosting import HOST_PREFIX
+from raylite.policies.hosting import HOST_NAME_PREFIX
 from raylite.policies.placement import hosts as host_placement
 from raylite.policies.placement import promotion
-from raylite.policies.system import REGISTRY, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
 
 SHARED = Config(placement="shared")
 
 
 def hosts(system):
-    return sorted(name for name in system.actors if name.startswith(HOST_PREFIX))
+    return sorted(name for name in system.actors if name.startswith(HOST_NAME_PREFIX))
 
 
 def guests(system):
     """Return the running guests of all hosts by name."""
     services = (system.actors[name].service for name in hosts(system) if system.actors[name].up.is_set())
-    return {guest.name: guest for host in services for guest in host.guests.running()}
+    return {guest.name: guest for host in services for guest in host.guests.running_services()}
 
 
 def dedicated(system):
@@ -47,7 +47,7 @@ def dedicated(system):
 
 
 async def ask(driver, method, *arguments):
-    return await driver.peers.call(REGISTRY, method, *arguments, seconds=60.0)
+    return await driver.peers.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=60.0)
 
 
 async def created(driver, name, replication="disabled", placement="auto"):
@@ -58,7 +58,7 @@ async def created(driver, name, replication="disabled", placement="auto"):
 
 def one_slot():
     """Give the whole system one dedicated slot, instead of at least one per node."""
-    host_placement.dedicated_slots = balancer.dedicated_slots = lambda config, nodes: 1
+    host_placement.max_dedicated_databases = balancer.max_dedicated_databases = lambda config, nodes: 1
 
 
 def test_databases_beyond_the_dedicated_slots_run_in_a_host():
@@ -73,7 +73,11 @@ def test_databases_beyond_the_dedicated_slots_run_in_a_host():
         assert list(guests(system)) == ["primary:b"]
         assert await ask(driver, "locate", "primary:b") == "host:enam:0"
         found = await ask(driver, "overview")
-        assert (found.hosted, found.asleep, found.tolerated_nodes) == (1, 0, 2)
+        assert (
+            found.hosted_database_count,
+            found.hibernating_database_count,
+            found.tolerated_node_losses,
+        ) == (1, 0, 2)
         assert {"host:enam:0", "primary:pinned"} <= {*found.actors}
         assert "primary:b" not in found.actors
         for name in ("a", "pinned"):
@@ -90,12 +94,12 @@ def test_replicas_start_on_demand_unless_listed_and_hibernation_forgets_them():
         await insert(database, 1)
         await created(driver, "listed", "weur")
         await until(lambda: "replica:listed:weur" in guests(system))
-        assert (await ask(driver, "lookup", "a")).on_demand == ("apac", "enam", "weur")
+        assert (await ask(driver, "lookup", "a")).on_demand_regions == ("apac", "enam", "weur")
         await ask(driver, "open_replica", "a", "weur")
         assert "replica:a:weur" in guests(system)
         assert hosts(system) == ["host:enam:0", "host:weur:0"]
         await until(lambda: not guests(system))
-        assert (await ask(driver, "wake", "a")).on_demand == ("apac", "enam", "weur")
+        assert (await ask(driver, "wake", "a")).on_demand_regions == ("apac", "enam", "weur")
         assert await rows(database) == [1]
 
     used(use, config=SHARED, rest_seconds=5.0)
@@ -128,7 +132,7 @@ def test_guests_return_after_their_host_fails(fault):
         else:
             system.kill("host:enam:0")
         if "registry" in fault:
-            system.kill(REGISTRY)
+            system.kill(REGISTRY_ACTOR_NAME)
         await insert(database, 2)
         assert system.loop.now - began < (4 if fault == "killed" else 15)
         await until(lambda: "primary:idle" in guests(system))
@@ -143,9 +147,9 @@ def test_reports_never_end_a_guest_without_a_lease():
         entry, guest = await ask(driver, "lookup", "a"), guests(system)["primary:a"]
         guest.replicator.stop()  # its lease lapses
         await asyncio.sleep(3 * limits.LEASE_SECONDS)
-        assert not await ask(driver, "report_missing", "a")
-        assert await ask(driver, "report_silent", [entry.database_id]) == ()
-        assert not await ask(driver, "report_lost", "replica:a:enam")
+        assert not await ask(driver, "report_primary_missing", "a")
+        assert await ask(driver, "report_unresponsive_primaries", [entry.database_id]) == ()
+        assert not await ask(driver, "report_unresponsive_replica", "replica:a:enam")
         assert (guests(system), dedicated(system)) == ({"primary:a": guest}, [])
 
     used(use, config=SHARED)
@@ -183,7 +187,7 @@ def test_host_that_cannot_reach_its_followers_moves_to_another_node():
         database = await created(driver, "a")
         actor = system.actors["host:enam:0"]
         silent = ("follower:0", "follower:1", "follower:2")
-        watch = actor.service._followers
+        watch = actor.service._follower_monitor
         watch.__class__ = type("CutOff", (type(watch),), {"silent": silent})
         await until(lambda: system.actors.get("host:enam:0") not in (None, actor))
         assert system.actors["host:enam:0"].node is not actor.node
@@ -197,7 +201,7 @@ def test_stuck_guest_is_pinned_and_its_neighbours_leave_before_the_host_is_repla
         stuck, neighbour = await created(driver, "stuck"), await created(driver, "neighbour")
         await insert(stuck, 1)
         actor = system.actors["host:enam:0"]
-        actor.service.guests.stuck["primary:stuck"] = None
+        actor.service.guests.stuck_actor_names["primary:stuck"] = None
         await until(lambda: system.actors.get("host:enam:0") is not actor)
         assert await ask(driver, "locate", "primary:neighbour") == "host:enam:1"
         assert (await ask(driver, "lookup", "stuck")).placement == "dedicated"
@@ -265,7 +269,9 @@ def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
 
 
 @pytest.mark.parametrize("target", ["dedicated", "shared"])
-@pytest.mark.parametrize(("owner", "step"), [(DatabaseMover, "_drain"), (Reconciler, "_stop")])
+@pytest.mark.parametrize(
+    ("owner", "step"), [(DatabaseMover, "_drain_primary"), (DatabaseActorReconciler, "_stop_actor")]
+)
 def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, owner, step):
     async def use(system, driver):
         database = await created(driver, "a", placement="shared" if target == "dedicated" else "dedicated")
@@ -274,7 +280,7 @@ def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, 
 
         async def die(*arguments, **keywords):
             setattr(owner, step, original)
-            system.kill(REGISTRY)
+            system.kill(REGISTRY_ACTOR_NAME)
             await asyncio.sleep(1)
 
         setattr(owner, step, die)
@@ -324,33 +330,33 @@ def test_concurrent_callers_get_one_new_database_and_its_log_is_created_once():
 
 def test_overview_of_a_large_system_relies_on_the_audit():
     async def use(system, driver):
-        overview.MAX_CHECKED_DATABASES, audit.PAGE_DATABASES = 1, 2
+        overview.MAX_CHECKED_DATABASES, audit.DATABASES_PER_AUDIT_PAGE = 1, 2
         entries = [await driver.entry(f"db{number}") for number in range(5)]
         found = await ask(driver, "overview")
-        assert (found.asleep, found.tolerated_nodes) == (5, 2)
-        registry = system.actors[REGISTRY].service
-        registry._audit._repair = lambda entry, gone: asyncio.sleep(0)
+        assert (found.hibernating_database_count, found.tolerated_node_losses) == (5, 2)
+        registry = system.actors[REGISTRY_ACTOR_NAME].service
+        registry._follower_audit._repair_database = lambda entry, gone: asyncio.sleep(0)
         last = entries[-1]
         give_up(system, last.members.current[0].follower, last.database_id)
         for _ in range(3):
-            await registry._audit.step()
-        assert (await ask(driver, "overview")).tolerated_nodes == 1
+            await registry._follower_audit.audit_next_page()
+        assert (await ask(driver, "overview")).tolerated_node_losses == 1
 
-        census, may_count = audit.FollowerAudit.scan_all, asyncio.Event()
+        census, may_count = audit.FollowerLogAudit.scan_all_databases, asyncio.Event()
 
         async def delayed(self):
             while not may_count.is_set():
                 await asyncio.sleep(0.1)
             await census(self)
 
-        audit.FollowerAudit.scan_all = delayed
-        system.kill(REGISTRY)
-        await until(lambda: system.service(REGISTRY) not in (None, registry))
+        audit.FollowerLogAudit.scan_all_databases = delayed
+        system.kill(REGISTRY_ACTOR_NAME)
+        await until(lambda: system.service(REGISTRY_ACTOR_NAME) not in (None, registry))
         await ask(driver, "ready")
-        assert (await ask(driver, "overview")).tolerated_nodes == 0
+        assert (await ask(driver, "overview")).tolerated_node_losses == 0
         assert "still checking" in "".join((await ask(driver, "status")).problems)
         may_count.set()
-        assert (await ask(driver, "overview")).tolerated_nodes == 1
+        assert (await ask(driver, "overview")).tolerated_node_losses == 1
 
     used(use)
 
@@ -379,7 +385,7 @@ def test_database_wakes_on_the_node_that_has_its_file():
         await created(driver, "c")
         assert await ask(driver, "locate", "primary:c") == "host:enam:1"
         await until(lambda: not guests(system))
-        assert (await ask(driver, "wake", "c")).host == "host:enam:1"
+        assert (await ask(driver, "wake", "c")).primary_host == "host:enam:1"
 
     used(use, config=Config(placement="shared", hosts_per_node=1), rest_seconds=5.0)
 
@@ -401,18 +407,18 @@ def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
 
 def test_guest_serves_again_soon_if_the_registry_dies_during_its_hibernation():
     async def use(system, driver):
-        database, quiesce, settled = await created(driver, "a"), hibernation.quiesce, []
+        database, quiesce, settled = await created(driver, "a"), hibernation.quiesce_primary, []
 
         async def die(*arguments, **keywords):
-            hibernation.quiesce = quiesce
+            hibernation.quiesce_primary = quiesce
             settled.append(await quiesce(*arguments, **keywords))
-            system.kill(REGISTRY)
+            system.kill(REGISTRY_ACTOR_NAME)
             await asyncio.sleep(1)
 
-        hibernation.quiesce = die
+        hibernation.quiesce_primary = die
         await until(lambda: settled)
         assert settled[0] is not None
-        async with asyncio.timeout(limits.QUIESCED_RESTART_SECONDS / 2):
+        async with asyncio.timeout(limits.RESTART_AFTER_QUIESCE_SECONDS / 2):
             await insert(database, 1)
 
     used(use, config=SHARED, rest_seconds=5.0)
@@ -423,12 +429,15 @@ def test_followers_trim_the_log_of_an_evicted_database():
         await insert(await created(driver, "a"), 1)
         entry = await ask(driver, "lookup", "a")
         await asyncio.sleep(15)  # the idle primary has sent nothing for a while
-        logs = [system.service(one.follower)._logs._logs[entry.database_id] for one in entry.members.current]
-        assert all(log.stored.oldest_segment is not None for log in logs)
+        logs = [
+            system.service(one.follower)._log_store._log_store[entry.database_id]
+            for one in entry.members.current
+        ]
+        assert all(log.stored_log.oldest_segment is not None for log in logs)
         hibernation.excess_guests = lambda guests, capacity: 1
         await until(lambda: not guests(system))
         await asyncio.sleep(1)
-        assert all(log.stored.oldest_segment is None for log in logs)
+        assert all(log.stored_log.oldest_segment is None for log in logs)
 
     used(use, config=SHARED)
 
@@ -454,7 +463,7 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
     async def use(system, driver):
         await created(driver, "a")
         guest, steps = guests(system)["primary:a"], []
-        close, release = PrimaryFile.close, DatabaseDirectory.release
+        close, release = PrimaryFile.close, DatabaseDirectory.unlock
 
         def closing(self):
             close(self)
@@ -464,8 +473,8 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
             steps.append(("unlocked", guest.is_fenced))
             release(self)
 
-        PrimaryFile.close, DatabaseDirectory.release = closing, releasing
-        guest.surroundings.leave()
+        PrimaryFile.close, DatabaseDirectory.unlock = closing, releasing
+        guest.environment.request_exit()
         assert guest.is_fenced
         await until(lambda: len(steps) >= 2)
         assert steps == [("closed", True), ("unlocked", True)]

@@ -23,22 +23,22 @@ from raylite.actors.sqlite.trace import QueryTracer
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.query import Statement
-from raylite.policies.system import REGISTRY, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
 
 SLOW_SQL = "SELECT max(n) FROM t"
 
 
 def delay_reads(sql: str, seconds: float) -> list[float]:
     """Make every run of `sql` take `seconds`. Return a list that collects the start time of each run."""
-    repeat, starts = QueryTracer.repeat, list[float]()
+    repeat, starts = QueryTracer.run_cached_statement, list[float]()
 
     def slow(self: QueryTracer, cursor: Any, statement: Statement) -> bool:
         if statement.sql == sql:
             starts.append(machine.boottime())
-            machine.here.sleep(seconds)
+            machine.current_machine.sleep(seconds)
         return repeat(self, cursor, statement)
 
-    QueryTracer.repeat = slow  # type: ignore[method-assign]
+    QueryTracer.run_cached_statement = slow  # type: ignore[method-assign]
     return starts
 
 
@@ -50,18 +50,18 @@ def test_read_that_blocks_the_event_loop_is_answered_by_the_next_primary() -> No
         await insert(database, 0)
         for _ in range(3):
             await rows(database)
-        finish, epoch = QueryTracer.finish, core_of(system).epoch
+        finish, epoch = QueryTracer.finish_statement, core_of(system).epoch
 
         def late(self: QueryTracer) -> None:
             if self.is_on_event_loop:
-                QueryTracer.finish = finish  # type: ignore[method-assign]
-                machine.here.sleep(60)
+                QueryTracer.finish_statement = finish  # type: ignore[method-assign]
+                machine.current_machine.sleep(60)
             finish(self)
 
-        QueryTracer.finish = late  # type: ignore[method-assign]
+        QueryTracer.finish_statement = late  # type: ignore[method-assign]
         began = system.loop.now
         assert await rows(database) == [0]
-        assert QueryTracer.finish is finish, "the read ran on the loop"
+        assert QueryTracer.finish_statement is finish, "the read ran on the loop"
         assert system.loop.now - began < 20
         assert core_of(system).epoch > epoch
         await insert(database, 1)
@@ -75,7 +75,7 @@ def test_only_fast_reads_without_count_run_on_the_event_loop() -> None:
     """SQLite counts a table in one step that cannot be interrupted, and the table may have grown."""
 
     async def use(system: System, driver: Driver) -> None:
-        database, finish, on_loop = await prepared(driver, "shop"), QueryTracer.finish, list[bool]()
+        database, finish, on_loop = await prepared(driver, "shop"), QueryTracer.finish_statement, list[bool]()
 
         def watched(self: QueryTracer) -> None:
             process = running.get()
@@ -83,7 +83,7 @@ def test_only_fast_reads_without_count_run_on_the_event_loop() -> None:
                 on_loop.append(process.is_on_loop)
             finish(self)
 
-        QueryTracer.finish = watched  # type: ignore[method-assign]
+        QueryTracer.finish_statement = watched  # type: ignore[method-assign]
         for sql, expected in (
             ("SELECT n FROM t", True),
             ("SELECT count(*) FROM t", False),
@@ -121,7 +121,7 @@ def test_deleting_a_database_with_queued_reads_does_not_crash_its_primary() -> N
         system.bucket.seconds = 5.0  # the running reads end during the last upload
         reads = [database.prepare(SLOW_SQL).raw() for _ in range(4 * limits.READ_CONNECTIONS)]
         outcomes = asyncio.gather(*reads, return_exceptions=True)
-        await driver.peers.call(REGISTRY, "delete", "shop", seconds=90.0)
+        await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop", seconds=90.0)
         assert any(isinstance(one, Error) for one in await outcomes)
         assert not system.crashes
 
@@ -144,7 +144,7 @@ def test_slow_read_waits_while_the_wal_is_large() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         await insert(database, 0)
-        starts = delay_reads(SLOW_SQL, 2 * limits.SLOW_SECONDS)
+        starts = delay_reads(SLOW_SQL, 2 * limits.SLOW_QUERY_THRESHOLD_SECONDS)
         pause_bytes, limits.WAL_PAUSE_BYTES = limits.WAL_PAUSE_BYTES, 0
         slow = asyncio.create_task(database.prepare(SLOW_SQL).raw())
         await asyncio.sleep(system.settings.config.query_seconds / 4)
@@ -162,7 +162,7 @@ def test_slow_read_waits_while_the_wal_is_large() -> None:
 def test_slow_read_in_a_batch_that_writes_is_applied_once() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
-        starts = delay_reads(SLOW_SQL, 2 * limits.SLOW_SECONDS)
+        starts = delay_reads(SLOW_SQL, 2 * limits.SLOW_QUERY_THRESHOLD_SECONDS)
         for _ in range(3):
             await database.batch([database.prepare(SLOW_SQL), database.prepare("INSERT INTO t VALUES (1)")])
         assert len(starts) == 3

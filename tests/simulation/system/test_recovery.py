@@ -37,7 +37,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.rebuilt import RebuiltDatabase
-from raylite.policies.system import REGISTRY, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
 
 
 def test_database_is_recovered_while_others_keep_running() -> None:
@@ -47,7 +47,9 @@ def test_database_is_recovered_while_others_keep_running() -> None:
         driver = system.driver("client", "enam")
 
         async def recover(*gone: str) -> RebuiltDatabase:
-            found: RebuiltDatabase = await driver.peers.call(REGISTRY, "recover", "shop", gone, seconds=60.0)
+            found: RebuiltDatabase = await driver.peers.call(
+                REGISTRY_ACTOR_NAME, "recover", "shop", gone, seconds=60.0
+            )
             return found
 
         async def use() -> None:
@@ -63,7 +65,7 @@ def test_database_is_recovered_while_others_keep_running() -> None:
             with pytest.raises(NotAllowed, match="5 of its followers hold it"):
                 await recover()
             for one in followers[:2]:
-                give_up(system, one, core_of(system).database)
+                give_up(system, one, core_of(system).database_id)
             silent = system.actors[followers[3]].node.name
             system.power_off(silent)
             with pytest.raises(NotAllowed, match=f"--gone {followers[3]}"):
@@ -73,7 +75,7 @@ def test_database_is_recovered_while_others_keep_running() -> None:
             system.bucket.error = None
             rebuilt = (await recover(followers[3])).rebuilt
             assert rebuilt.bookmark >= session.bookmark  # one more if the primary was changing members
-            system.kill(REGISTRY)
+            system.kill(REGISTRY_ACTOR_NAME)
             assert await rows(database) == list(range(31))
             assert len(await session.prepare("SELECT n FROM t").raw()) == 31
             await insert(database, 31)
@@ -110,11 +112,11 @@ def test_writes_lost_in_recovery_are_never_visible() -> None:
             await session.prepare("INSERT INTO t VALUES (?)").bind(number).run()
         await asyncio.sleep(1)
         for one in followers[:3]:
-            give_up(system, one, core_of(system).database)
+            give_up(system, one, core_of(system).database_id)
         system.power_off(system.actors[followers[3]].node.name)
         system.bucket.error = None
         rebuilt: RebuiltDatabase = await driver.peers.call(
-            REGISTRY, "recover", "shop", followers[3:], seconds=60.0
+            REGISTRY_ACTOR_NAME, "recover", "shop", followers[3:], seconds=60.0
         )
         system.power_on(system.actors[followers[4]].node.name)
         assert rebuilt.rebuilt.bookmark < session.bookmark
@@ -137,10 +139,10 @@ def test_gap_in_cold_storage_is_reported() -> None:
 
     async def use(system: System, driver: Driver) -> None:
         databases = {name: await prepared(driver, name) for name in ("shop", "deleted", "lost")}
-        ids = {name: core_of(system, name).database for name in databases}
+        ids = {name: core_of(system, name).database_id for name in databases}
         for database in databases.values():
             await uploaded(database, range(5))
-        call = partial(driver.peers.call, REGISTRY, seconds=90.0)
+        call = partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0)
         await call("delete", "deleted")
         await asyncio.sleep(2 * limits.COMPACTION_DELAY_SECONDS + 5)  # else followers have it, too
         await uploaded(databases["lost"], [5])
@@ -171,21 +173,31 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         await uploaded(database, [0])
-        registry, own = system.actors[REGISTRY].service._rebuilding, core_of(system).database
-        entry: DatabaseEntry = await driver.peers.call(REGISTRY, "lookup", "shop")
-        aside = registry._archive_with_rescue(own)
+        registry, own = (
+            system.actors[REGISTRY_ACTOR_NAME].service._database_rebuilder,
+            core_of(system).database_id,
+        )
+        entry: DatabaseEntry = await driver.peers.call(REGISTRY_ACTOR_NAME, "lookup", "shop")
+        aside = registry._open_archive_with_rescued_entries(own)
         held = aside.inspect()
-        stale = EntryWriter(1, held.newest.bookmark, held.newest.time_us, lambda: held.newest.time_us)
-        aside.upload(held.newest.bookmark, [stale.empty().source])  # to nobody but one follower, long ago
+        stale = EntryWriter(
+            1,
+            held.newest_restore_point.bookmark,
+            held.newest_restore_point.time_us,
+            lambda: held.newest_restore_point.time_us,
+        )
+        aside.upload_segment(
+            held.newest_restore_point.bookmark, [stale.create_empty_entry().data_source]
+        )  # to nobody but one follower, long ago
         system.bucket.error = Unreachable("the bucket", "it is away")
         await insert_many(database, range(1, 4))
         for one in core_of(system).members.current[:3]:
             give_up(system, one.follower, own)
         system.bucket.error = None
         found = await registry.choose_recovery_point(
-            entry, await system.actors[REGISTRY].service._present_followers(), ()
+            entry, await system.actors[REGISTRY_ACTOR_NAME].service._followers_on_live_nodes(), ()
         )
-        assert Bookmark.parse(found.bookmark).sequence == held.newest.bookmark.sequence + 3
+        assert Bookmark.parse(found.bookmark).sequence == held.newest_restore_point.bookmark.sequence + 3
 
     used(use)
 
@@ -198,9 +210,9 @@ def test_recovery_waits_for_a_silent_follower() -> None:
         await uploaded(database, [0])
         spare = [one.follower for one in elsewhere(system) if system.actors[one.follower].node.name]
         behind, longer = [
-            one for one in spare if system.actors[one].node is not system.actors[REGISTRY].node
+            one for one in spare if system.actors[one].node is not system.actors[REGISTRY_ACTOR_NAME].node
         ][:2]
-        own, everyone = core_of(system).database, [one.follower for one in core_of(system).members.current]
+        own, everyone = core_of(system).database_id, [one.follower for one in core_of(system).members.current]
         system.power_off(system.actors[behind].node.name)
         system.bucket.error = Unreachable("the bucket", "it is away")
         await insert_many(database, range(1, 9))
@@ -211,7 +223,7 @@ def test_recovery_waits_for_a_silent_follower() -> None:
         system.power_on(system.actors[behind].node.name)
         await asyncio.sleep(3)
         system.bucket.error = None
-        recover = partial(driver.peers.call, REGISTRY, "recover", "shop", (), seconds=90.0)
+        recover = partial(driver.peers.call, REGISTRY_ACTOR_NAME, "recover", "shop", (), seconds=90.0)
         with pytest.raises(NotAllowed, match=rf"do not respond \({longer}\)"):
             await recover()
         system.power_on(system.actors[longer].node.name)
@@ -232,7 +244,7 @@ def test_database_being_created_is_not_recovered() -> None:
         async def recover(name: str, delay: float) -> None:
             await asyncio.sleep(delay)
             with contextlib.suppress(Error):
-                await driver.peers.call(REGISTRY, "recover", name, seconds=60.0)
+                await driver.peers.call(REGISTRY_ACTOR_NAME, "recover", name, seconds=60.0)
                 rebuilt.append(name)
 
         async def use() -> None:
@@ -250,18 +262,18 @@ def test_database_being_created_is_not_recovered() -> None:
 
 def test_database_whose_creation_was_interrupted_is_not_recovered() -> None:
     async def use(system: System, driver: Driver) -> None:
-        await system.actors[REGISTRY].up.wait()
-        registry: Any = system.actors[REGISTRY].service
+        await system.actors[REGISTRY_ACTOR_NAME].up.wait()
+        registry: Any = system.actors[REGISTRY_ACTOR_NAME].service
 
         async def cut(_: DatabaseEntry) -> None:
-            system.kill(REGISTRY)
+            system.kill(REGISTRY_ACTOR_NAME)
 
-        registry._bootstrapper.bootstrap = cut
+        registry._log_bootstrapper.bootstrap = cut
         with contextlib.suppress(Error):
-            await driver.peers.call(REGISTRY, "create", "shop", "enam", "", "auto")
-        await until(lambda: system.actors[REGISTRY].service not in (None, registry))
+            await driver.peers.call(REGISTRY_ACTOR_NAME, "create", "shop", "enam", "", "auto")
+        await until(lambda: system.actors[REGISTRY_ACTOR_NAME].service not in (None, registry))
         with pytest.raises(NotAllowed, match="so the database needs no recovery"):
-            await driver.peers.call(REGISTRY, "recover", "shop", (), seconds=60.0)
+            await driver.peers.call(REGISTRY_ACTOR_NAME, "recover", "shop", (), seconds=60.0)
         database = await prepared(driver, "shop")
         await insert(database, 1)
         assert await rows(database) == [1]

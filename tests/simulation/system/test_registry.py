@@ -33,7 +33,7 @@ from raylite.policies.errors import (
     OutcomeUnknown,
     Unreachable,
 )
-from raylite.policies.system import REGISTRY, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
 
 
 def test_registry_survives_losing_its_quorum_at_startup() -> None:
@@ -48,7 +48,7 @@ def test_registry_survives_losing_its_quorum_at_startup() -> None:
             await prepare(self)
 
         Catalogue.migrate = without_quorum  # type: ignore[method-assign]
-        system.kill(REGISTRY)
+        system.kill(REGISTRY_ACTOR_NAME)
         await until(lambda: len(tried) == 3)
         await prepared(driver, "other")
         await insert(database, 1)
@@ -69,8 +69,8 @@ def test_hung_followers_of_one_database_do_not_block_others() -> None:
             await found(self, entry)
 
         LogBootstrapper.bootstrap = hangs  # type: ignore[method-assign]
-        system.kill(REGISTRY)
-        await system.actors[REGISTRY].up.wait()
+        system.kill(REGISTRY_ACTOR_NAME)
+        await system.actors[REGISTRY_ACTOR_NAME].up.wait()
         async with asyncio.timeout(30):
             await insert(await prepared(driver, "other"), 1)
 
@@ -81,7 +81,7 @@ def test_repeated_deletion_spares_a_new_database_with_the_same_name() -> None:
     async def use(system: System, driver: Driver) -> None:
         async def delete() -> None:
             with contextlib.suppress(DatabaseNotFound):
-                await driver.peers.call(REGISTRY, "delete", "shop", seconds=60.0)
+                await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop", seconds=60.0)
 
         await insert(await prepared(driver, "shop"), 1)
         system.bucket.error = Unreachable("the bucket", "it is away")  # so that its last upload takes long
@@ -101,8 +101,11 @@ def test_repeated_deletion_spares_a_new_database_with_the_same_name() -> None:
 
 def test_undelete_restores_the_newest_database_despite_a_wrong_clock() -> None:
     async def use(system: System, driver: Driver) -> None:
-        await system.actors[REGISTRY].up.wait()
-        node, call = system.actors[REGISTRY].node, partial(driver.peers.call, REGISTRY, seconds=90.0)
+        await system.actors[REGISTRY_ACTOR_NAME].up.wait()
+        node, call = (
+            system.actors[REGISTRY_ACTOR_NAME].node,
+            partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0),
+        )
         for number, days in enumerate((40, -40)):
             database = await prepared(driver, "shop")
             await insert(database, number)
@@ -110,7 +113,7 @@ def test_undelete_restores_the_newest_database_despite_a_wrong_clock() -> None:
             await call("delete", "shop")
             node.wall_us = 0
             await asyncio.sleep(60)
-        await system.actors[REGISTRY].service._cold_removal.run_once()
+        await system.actors[REGISTRY_ACTOR_NAME].service._cold_storage_remover.run_once()
         await call("undelete", "shop")
         assert await rows(await driver.connect("shop")) == [1]
 
@@ -123,12 +126,12 @@ def test_undelete_restores_every_setting() -> None:
     settings = {"name": "shop", "region": "weur", "replication": "disabled", "placement": "dedicated"}
 
     async def use(system: System, driver: Driver) -> None:
-        call = partial(driver.peers.call, REGISTRY, seconds=90.0)
+        call = partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0)
         await call("create", "shop", "weur", "", "disabled", "", None, "", "dedicated")
         await (await driver.connect("shop")).exec("CREATE TABLE t (n)")
         await call("delete", "shop")
-        assert (await call("undelete", "shop")).host == ""
-        run = system.actors[REGISTRY].service._catalogue.run
+        assert (await call("undelete", "shop")).primary_host == ""
+        run = system.actors[REGISTRY_ACTOR_NAME].service._catalogue.run
         columns = [name for (name,) in await run("SELECT name FROM pragma_table_info('databases')")]
         (row,) = await run("SELECT * FROM databases")
         assert {
@@ -146,15 +149,18 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
 
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
-        databases, call = system.actors[REGISTRY].service._databases, partial(driver.peers.call, REGISTRY)
+        databases, call = (
+            system.actors[REGISTRY_ACTOR_NAME].service._databases,
+            partial(driver.peers.call, REGISTRY_ACTOR_NAME),
+        )
         settled = asyncio.Event()
-        system.actors[primary_name("shop")].service._restart.start = settled.set
+        system.actors[primary_name("shop")].service._restart_timer.start = settled.set
         delete = partial(call, "delete", "shop", seconds=180.0)
         deleting = None if rest_seconds else asyncio.create_task(delete())
         await settled.wait()
-        async with databases.locked("shop"):
+        async with databases.lock_name("shop"):
             system.kill(primary_name("shop"))  # as it would do by itself
-            await asyncio.sleep(limits.QUIESCED_RESTART_SECONDS + 2)
+            await asyncio.sleep(limits.RESTART_AFTER_QUIESCE_SECONDS + 2)
             await insert_many(database, range(20))
         await asyncio.sleep(1)
         await (deleting or delete())
@@ -169,8 +175,8 @@ def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
     """The catalogue's response is lost, or the registry dies right after the deletion commits."""
 
     async def scenario(system: System) -> None:
-        await system.actors[REGISTRY].up.wait()
-        registry = system.actors[REGISTRY].service
+        await system.actors[REGISTRY_ACTOR_NAME].up.wait()
+        registry = system.actors[REGISTRY_ACTOR_NAME].service
         assert isinstance(registry, Registry)
         await registry.ready()
         delete = registry._catalogue.delete  # pyright: ignore[reportPrivateUsage]
@@ -178,7 +184,7 @@ def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
         async def unheard(*arguments: Any) -> None:
             await delete(*arguments)
             if dies:
-                system.kill(REGISTRY)
+                system.kill(REGISTRY_ACTOR_NAME)
                 await asyncio.sleep(1)
             raise OutcomeUnknown("the catalogue", "its answer was lost")
 
@@ -187,9 +193,9 @@ def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
 
         async def use() -> None:
             await insert(await prepared(driver, "shop"), 1)
-            old = core_of(system).database
+            old = core_of(system).database_id
             with pytest.raises(Unreachable if dies else OutcomeUnknown):
-                await driver.peers.call(REGISTRY, "delete", "shop")
+                await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
             async with asyncio.timeout(30):
                 assert await rows(await prepared(driver, "shop")) == []
 
@@ -209,7 +215,7 @@ def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
 def test_handle_of_deleted_database_cannot_restore_its_successor() -> None:
     async def use(system: System, driver: Driver) -> None:
         former = await prepared(driver, "shop")
-        await driver.peers.call(REGISTRY, "delete", "shop")
+        await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
         database = await prepared(driver, "shop")
         await insert(database, 0)
         await asyncio.sleep(5)

@@ -17,7 +17,7 @@ from raylite.actors.core.entry_writer import EntryWriter
 from raylite.actors.registry.lifecycle import removal
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotPrimary, Unreachable
-from raylite.policies.system import REGISTRY
+from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router.admin.resolution import resolve
 
 PRIMARY = "primary:shop"
@@ -32,7 +32,7 @@ class Shop:
         await insert(self.db, 1)
         await self.db.span()
         await asyncio.sleep(1)
-        self.id = core_of(system).database
+        self.id = core_of(system).database_id
         self.members = [one.follower for one in core_of(system).members.current]
         self.nodes = {site.follower: site.node for site in system.sites}
         return self
@@ -84,8 +84,8 @@ class Shop:
     async def log_of(self, follower):
         """Return the follower's last entry, and the entry behind which its log begins."""
         held = await self.system.told(self.driver.peers, follower, m.InspectLog(self.id))
-        log = self.system.actors[follower].service._logs._logs[self.id]
-        return held.tail, log.base
+        log = self.system.actors[follower].service._log_store._log_store[self.id]
+        return held.tail, log.base_position
 
     async def resolve(self, name="shop", *, take=False):
         return "\n".join(await resolve(self.driver.peers.call, name, take_cold_storage=take))
@@ -228,7 +228,7 @@ def test_primary_without_a_lease_resolves_nothing():
         shop.stop(shop.members[:3])
         await asyncio.sleep(shop.system.settings.config.lease_seconds)
         with pytest.raises(NotPrimary):
-            await shop.driver.peers.call(PRIMARY, "resolve_followers", (), seconds=60)
+            await shop.driver.peers.call(PRIMARY, "resolve_follower_conflicts", (), seconds=60)
 
     simulate(case)
 
@@ -243,7 +243,7 @@ def test_replaced_follower_keeps_and_reports_lost_writes():
         await asyncio.sleep(2 * limits.MEMBERSHIP_CHECK_SECONDS)
         assert "data loss" in await shop.problems(former)
         # The simulated survey finds only running followers, so the registry learns of this one at its next survey.
-        await asyncio.sleep(limits.SPARE_FOLLOWER_SECONDS)
+        await asyncio.sleep(limits.EXTRA_FOLLOWER_START_DELAY_SECONDS)
         await shop.resolve()
         assert shop.saved_rows() == list(range(1, 12))
         assert not await shop.problems(former)
@@ -261,7 +261,7 @@ def test_follower_with_writes_that_a_recovery_gave_up_can_rejoin():
             give_up(shop.system, one, shop.id)
         shop.stop([gone])
         shop.system.bucket.error = None
-        await shop.driver.peers.call(REGISTRY, "recover", "shop", [gone], seconds=60)
+        await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "recover", "shop", [gone], seconds=60)
         assert await rows(shop.db) == [1]
         shop.start([gone])
         await asyncio.sleep(3 * limits.COMPACTION_DELAY_SECONDS)
@@ -276,20 +276,22 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
         shop.restart({})
         await insert(shop.db, 2)
         await shop.db.span()
-        await shop.driver.peers.call(REGISTRY, "flush")
+        await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "flush")
         original, objects = shop.snapshot(shop.nodes), shop.objects()
 
         sweep, swept = RetentionPass.delete_expired, []
         RetentionPass.delete_expired = lambda self: swept.append(self) or sweep(self)
-        removal.update_trusted_time = lambda store, now: now
+        removal.update_retention_reference_time = lambda store, now: now
         for disks in (clone, {}):  # at its second start, the clone has the same epochs and a longer log
             shop.restart(disks)
             await insert_many(shop.db, range(100, 103))
             await until(lambda: shop.system.actors[PRIMARY].service.archive_manager._uploader)
-            shop.system.actors[PRIMARY].service.archive_manager._uploader.gap.set()  # asks for a snapshot
+            shop.system.actors[
+                PRIMARY
+            ].service.archive_manager._uploader.log_gap_event.set()  # asks for a snapshot
             await asyncio.sleep(12)
             assert "is not in this database's history" in await shop.problems()
-            assert "conflicting history of the catalogue" in await shop.problems(REGISTRY)
+            assert "conflicting history of the catalogue" in await shop.problems(REGISTRY_ACTOR_NAME)
         assert shop.objects() == objects
         assert not swept
 
@@ -309,7 +311,7 @@ def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploade
             shop.restart({})
             await insert(shop.db, number)
         await shop.db.span()
-        await shop.driver.peers.call(REGISTRY, "flush")
+        await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "flush")
         objects = shop.objects()
 
         shop.restart(original)
@@ -332,11 +334,13 @@ def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploade
 @pytest.mark.parametrize("after_a_gap", [False, True])
 def test_running_primary_notices_a_foreign_segment_before_its_next_upload(after_a_gap):
     async def case(shop):
-        end = core_of(shop.system).committed
+        end = core_of(shop.system).commit_position
         if after_a_gap:
-            end = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).empty().position
-        entry = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).empty()
-        Archive(shop.system.bucket, shop.id).upload(end, [entry.source])
+            end = (
+                EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).create_empty_entry().position
+            )
+        entry = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).create_empty_entry()
+        Archive(shop.system.bucket, shop.id).upload_segment(end, [entry.data_source])
         await insert(shop.db, 2)
         with pytest.raises(Unreachable, match="is not in this database's history"):
             await shop.driver.peers.call(PRIMARY, "flush")
@@ -352,7 +356,7 @@ def test_replica_drops_foreign_entries_that_it_loaded_without_a_primary():
             await insert(shop.db, number)
         await shop.db.span()
         shop.restart(original, without=shop.nodes)
-        await asyncio.sleep(limits.COLD_CHECK_SECONDS + 3)
+        await asyncio.sleep(limits.COLD_ENTRY_VALIDATION_TIMEOUT_SECONDS + 3)
         shop.start(shop.nodes)
         await asyncio.sleep(15)
         assert await shop.replica_rows() == [1]

@@ -106,13 +106,13 @@ def test_unreadable_commit_restarts_the_primary() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         await insert(database, 1)
-        commit = WalReader.commit
+        commit = WalReader.read_commit
 
         def lost(self: WalReader, frames: int) -> Any:
-            WalReader.commit = commit  # type: ignore[method-assign]
+            WalReader.read_commit = commit  # type: ignore[method-assign]
             raise Corrupt("a WAL", f"frame {frames}", "it cannot be read")
 
-        WalReader.commit = lost  # type: ignore[method-assign]
+        WalReader.read_commit = lost  # type: ignore[method-assign]
         with contextlib.suppress(Error):
             await insert(database, 2)
         async with asyncio.timeout(10):
@@ -136,7 +136,7 @@ def test_wal_of_busy_database_is_bounded(stuck: bool) -> None:
             checkpoint, wals = PrimaryFile.checkpoint, set[Path]()
 
             def tried(self: PrimaryFile, committed: Bookmark) -> int:
-                wals.add(Path(f"{self.database}-wal"))
+                wals.add(Path(f"{self.database_path}-wal"))
                 return size_of(wals) if stuck else checkpoint(self, committed)
 
             PrimaryFile.checkpoint = tried  # type: ignore[method-assign]
@@ -176,7 +176,7 @@ def test_failed_checkpoint_is_retried_without_writes() -> None:
         def tried(self: PrimaryFile, committed: Bookmark) -> int:
             if not sizes:
                 sizes.append(-1)
-                raise StorageFull(str(self.database), "once")
+                raise StorageFull(str(self.database_path), "once")
             sizes.append(checkpoint(self, committed))
             return sizes[-1]
 
@@ -195,7 +195,7 @@ def test_transaction_larger_than_replica_wal_limit_keeps_the_replica() -> None:
     """The limit applies only to a WAL that readers keep from restarting."""
 
     async def use(system: System, driver: Driver) -> None:
-        limits.REPLICA_WAL_BYTES, limits.WAL_CHECKPOINT_BYTES = 64 << 10, 16 << 10
+        limits.MAX_REPLICA_WAL_BYTES, limits.WAL_CHECKPOINT_BYTES = 64 << 10, 16 << 10
         database = await prepared(driver, "shop")
         await database.exec("CREATE TABLE large (a)")
         add = database.prepare("INSERT INTO large VALUES (zeroblob(40000))")

@@ -8,10 +8,10 @@ from tests.simulation.system.helpers import insert, played, rows, until
 from tests.simulation.system.system import SimulatedCluster, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.cluster.survey import choose_sites
-from raylite.actors.ports.cluster import DiskSurvey
+from raylite.actors.cluster.survey import choose_follower_sites
+from raylite.actors.ports.cluster import DiskScanResult
 from raylite.actors.startup.data_directory import DirectoryContents
-from raylite.policies.system import REGISTRY, NodeGoal
+from raylite.policies.system import REGISTRY_ACTOR_NAME, StorageNodeGoal
 
 UNHELD = "node-5"
 
@@ -22,21 +22,23 @@ def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
     async def survey(self, sites, *, spare, scope):
         alive = await self.nodes()
         disks = {node.id: DirectoryContents() for node in alive}
-        for site in choose_sites(alive, disks, sites, (), goal=NodeGoal(5), growth=scope.growth):
+        for site in choose_follower_sites(
+            alive, disks, sites, (), goal=StorageNodeGoal(5), growth=scope.extra_nodes
+        ):
             if site.follower not in self._system.actors:
                 start_follower(self._system, site.node)
-        return DiskSurvey(tuple(self._system.sites))
+        return DiskScanResult(tuple(self._system.sites))
 
     monkeypatch.setattr(
         System, "start_follower", lambda self, node: node == UNHELD or start_follower(self, node)
     )
-    monkeypatch.setattr(SimulatedCluster, "survey", survey)
+    monkeypatch.setattr(SimulatedCluster, "scan_disks_and_start_followers", survey)
 
     async def scenario(system):
         driver = system.driver("client", "apac")
 
         async def use():
-            await driver.peers.call(REGISTRY, "ensure", "shop", "apac", "", "shared", seconds=60)
+            await driver.peers.call(REGISTRY_ACTOR_NAME, "ensure", "shop", "apac", "", "shared", seconds=60)
             database = await prepared(driver, "shop")
             await insert(database, 1)
             await asyncio.sleep(10)

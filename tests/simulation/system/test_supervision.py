@@ -13,16 +13,16 @@ from raylite.actors.registry.supervision import restarts
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.restarts import RestartCause
-from raylite.policies.system import REGISTRY, ROUTING
+from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
-ACTORS = ["primary:a", "replica:a:weur", "host:enam:0", ROUTING]
+ACTORS = ["primary:a", "replica:a:weur", "host:enam:0", ROUTING_ACTOR_NAME]
 
 
 @pytest.fixture(autouse=True)
 def reported(monkeypatch):
     """The restarts that the registry reports."""
     found = []
-    monkeypatch.setattr(restarts, "listeners", [lambda one: found.append((one.actor, one.cause))])
+    monkeypatch.setattr(restarts, "restart_listeners", [lambda one: found.append((one.actor, one.cause))])
     return found
 
 
@@ -73,7 +73,10 @@ def test_actor_that_never_responds_is_replaced_late_and_its_successor_later():
         for factor in (1, 2):
             system.actors["host:enam:0"].process.starve()
             assert (
-                0 < await seconds_until_replaced(system, "host:enam:0") - factor * limits.START_SECONDS < 10
+                0
+                < await seconds_until_replaced(system, "host:enam:0")
+                - factor * limits.ACTOR_START_TIMEOUT_SECONDS
+                < 10
             )
             await asyncio.sleep(2)
 
@@ -117,7 +120,7 @@ def test_forks_succeed_while_every_process_starts_slowly(reported):
 
 def test_few_processes_start_at_a_time_and_primaries_go_first(reported):
     async def use(system, driver):
-        reconciler.STARTS_PER_NODE = 1
+        reconciler.CONCURRENT_STARTS_PER_NODE = 1
         names, width = [f"db{number}" for number in range(10)], len(system.nodes)
         for name in names:
             await driver.entry(name)
@@ -140,7 +143,7 @@ def test_new_registry_starts_the_actors_that_waited_for_their_turn():
         await driver.entry("a")
         await ask(driver, "wake", "a")
         assert dedicated(system) == ["primary:a"]
-        system.kill(REGISTRY)
+        system.kill(REGISTRY_ACTOR_NAME)
         await until(lambda: len(dedicated(system)) == 4)
 
     used(use)

@@ -9,7 +9,7 @@ from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_reads import delay_reads
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.features.live.watchers import LongPolls
+from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.platform import machine
 from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.sqlite.statement_run import StatementRun
@@ -18,7 +18,7 @@ from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import Config
 from raylite.policies.errors import DatabaseNotFound, LimitExceeded, Overloaded
-from raylite.policies.system import REGISTRY
+from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router.query.read import ReadRequest
 from raylite.router.query.watch import wait_for_commit
 
@@ -56,7 +56,7 @@ async def near_session(driver):
 
 
 async def ask(driver, method, *arguments):
-    return await driver.peers.call(REGISTRY, method, *arguments, seconds=60.0)
+    return await driver.peers.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=60.0)
 
 
 def test_wait_ends_at_the_next_commit_or_at_its_deadline():
@@ -120,7 +120,7 @@ def test_live_query_leaves_a_replica_that_gets_no_commits_and_never_returns_to_i
         consumer = Consumer(session.prepare(ALL))
         await consumer.reaches([])
         await until(lambda: system.service(REPLICA).watchers)
-        system.service(REPLICA)._subscription.close()
+        system.service(REPLICA)._log_subscription.close()
         await insert(db, 1)
         result = await consumer.reaches([1], 20)
         assert result.meta.served_by != REPLICA
@@ -140,13 +140,15 @@ def test_commit_during_a_run_is_not_missed():
     async def use(system, driver):
         db = await prepared(driver, "shop")
         session = await near_session(driver)
-        system.service(REPLICA)._local.reads.read_inline = lambda *_: None
+        system.service(REPLICA)._replica_database.read_pool.try_read_on_event_loop = lambda *_: None
         starts = delay_reads(ALL, 0.0)
         consumer = Consumer(session.prepare(ALL))
         await consumer.reaches([])
-        source = system.service(REPLICA)._local
-        position = source.position
-        source.position = lambda deadline: machine.here.sleep(0.5) or position(deadline)
+        source = system.service(REPLICA)._replica_database
+        position = source.wait_for_read_position
+        source.wait_for_read_position = lambda deadline: (
+            machine.current_machine.sleep(0.5) or position(deadline)
+        )
         await insert(db, 1)
         await until(lambda: len(starts) == 2)
         await asyncio.sleep(0.1)
@@ -161,7 +163,7 @@ def test_commit_during_a_run_is_not_missed():
 def test_identical_queries_share_runs_and_unchanged_results_are_not_sent():
     async def use(system, driver):
         db = await prepared(driver, "shop")
-        sql, respond, sent = "SELECT n FROM t WHERE n < ?", LongPolls._respond, []
+        sql, respond, sent = "SELECT n FROM t WHERE n < ?", LongPollServer._respond, []
         consumers = [Consumer(db.prepare(sql).bind(10)) for _ in range(20)]
         typed = [Consumer(db.prepare("SELECT typeof(?) FROM t LIMIT 1").bind(one)) for one in (1, 1.0)]
         await until(lambda: len(system.service(PRIMARY).watchers or ()) == 22)
@@ -177,7 +179,7 @@ def test_identical_queries_share_runs_and_unchanged_results_are_not_sent():
             sent.append(answer.results)
             respond(self, group, waiter, answer)
 
-        LongPolls._respond = record
+        LongPollServer._respond = record
         await insert(db, 99)
         await asyncio.sleep(7)
         assert len(starts) == 2
@@ -201,7 +203,7 @@ def test_watchers_in_a_host_keep_to_their_share_of_the_cpu():
         def start_slowly(self, compiled, *arguments):
             start(self, compiled, *arguments)
             if compiled.sql == sql:
-                starts.append(machine.here.sleep(cost))
+                starts.append(machine.current_machine.sleep(cost))
 
         StatementRun.__init__ = start_slowly
         while system.loop.now < began + seconds:
@@ -223,7 +225,7 @@ def test_burst_of_cheap_queries_does_not_hold_back_an_expensive_one():
 
         def start_slowly(self, compiled, *arguments):
             start(self, compiled, *arguments)
-            machine.here.sleep(0.2 if compiled.sql == ALL else 0.02)
+            machine.current_machine.sleep(0.2 if compiled.sql == ALL else 0.02)
 
         StatementRun.__init__ = start_slowly
         await insert(db, 1)
@@ -242,7 +244,7 @@ def test_idle_timeout_does_not_drop_a_committed_change():
         for live in lives:
             await anext(live)
         starts = delay_reads(ALL, 0.2)
-        system.service(REPLICA)._subscription.close()
+        system.service(REPLICA)._log_subscription.close()
         await insert(session, 1)
         for live in lives:
             assert [result.rows async for result in live] == [[(1,)]]
@@ -274,7 +276,7 @@ def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
         sql = "SELECT count(*) + 0 * ? FROM t"
         consumers = [Consumer(db.prepare(sql).bind(key)) for key in range(limits.WATCHERS)]
         await until(lambda: len(primary.watchers or ()) == limits.WATCHERS)
-        assert not primary.under_way()
+        assert not primary.queries_in_progress()
         with pytest.raises(Overloaded, match="30 waiting live queries"):
             await Consumer(db.prepare(ALL), timeout=0.5).task
 
@@ -286,9 +288,12 @@ def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
 
         for one in consumers:
             one.task.cancel()
-        await asyncio.sleep(limits.WATCH_POLL_SECONDS + 1)
-        await until(lambda: not primary.watchers._groups, 150)
-        assert (primary.hosting.watch_budget.waiters, primary.hosting.watch_budget.pauses) == (0, [])
+        await asyncio.sleep(limits.LIVE_QUERY_LONG_POLL_SECONDS + 1)
+        await until(lambda: not primary.watchers._polls_by_query, 150)
+        assert (
+            primary.process_context.live_query_budget.waiting_poll_count,
+            primary.process_context.live_query_budget.pause_heap,
+        ) == (0, [])
 
     used(use)
 
@@ -333,9 +338,9 @@ def test_copy_is_never_idle_while_a_client_waits(actor, waits_for):
         await until(lambda: copy.watchers)
         for _ in range(80):
             await asyncio.sleep(0.1)
-            assert copy.idleness.seconds == 0
+            assert copy.idleness.idle_seconds == 0
         waiting.cancel()
-        await until(lambda: copy.idleness.seconds > 1, 10)
+        await until(lambda: copy.idleness.idle_seconds > 1, 10)
 
     used(use, config=Config(placement="shared"))
 
@@ -348,7 +353,7 @@ async def slow_consumers(system, db, count, seconds, **options):
     consumers = [Consumer(db.prepare(SLOW).bind(key), **options) for key in range(count)]
     for one in consumers:
         await one.reaches([0])
-    system.service(PRIMARY)._dispatcher.reads.read_inline = lambda *_: None
+    system.service(PRIMARY)._dispatcher.read_pool.try_read_on_event_loop = lambda *_: None
     return consumers, delay_reads(SLOW, seconds)
 
 
@@ -375,16 +380,16 @@ def test_query_that_was_slow_once_does_not_wait_for_slow_runs():
         await slow_consumers(system, db, limits.WATCH_CONNECTIONS, 25.0)
         await insert(db, 1)
         await asyncio.sleep(2)
-        repeat, starts = QueryTracer.repeat, delay_reads(ALL, 1.5)
+        repeat, starts = QueryTracer.run_cached_statement, delay_reads(ALL, 1.5)
         await insert(db, 2)
         await until(lambda: starts)
-        QueryTracer.repeat = repeat
+        QueryTracer.run_cached_statement = repeat
         await fast.reaches([1, 2], 15)
 
     used(use)
 
 
-@pytest.mark.parametrize("timeout", [2.0, limits.WATCH_POLL_SECONDS, 4.0])
+@pytest.mark.parametrize("timeout", [2.0, limits.LIVE_QUERY_LONG_POLL_SECONDS, 4.0])
 @pytest.mark.parametrize("blockers", ["live queries", "reads"])
 def test_blocked_live_query_reaches_its_own_timeout(blockers, timeout):
     async def use(system, driver):
@@ -416,17 +421,17 @@ def test_run_is_cancelled_when_its_client_has_left(has_successor):
         (first,), _ = await slow_consumers(system, db, 1, 25.0)
         await insert(db, 1)
         await asyncio.sleep(8)
-        ((query, _),) = system.service(PRIMARY).under_way()
+        ((query, _),) = system.service(PRIMARY).queries_in_progress()
         assert query.number not in cancelled_queries
         await insert(db, 2)
         first.task.cancel()
         if has_successor:
-            QueryTracer.repeat = repeat
+            QueryTracer.run_cached_statement = repeat
             second = Consumer(db.prepare(SLOW).bind(0))
             await second.reaches([2])
             await insert(db, 3)
             await second.reaches([3], 10)
         await until(lambda: query.number in cancelled_queries, 8)
 
-    repeat = QueryTracer.repeat
+    repeat = QueryTracer.run_cached_statement
     used(use)

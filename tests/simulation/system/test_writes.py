@@ -42,15 +42,15 @@ from raylite.policies.system import primary_name
 
 def delay_next_write(seconds: float) -> None:
     """Block the next statement that writes at its very end, where it cannot be interrupted."""
-    finish = QueryTracer.finish
+    finish = QueryTracer.finish_statement
 
     def late(self: QueryTracer) -> None:
         if self.wrote:
-            QueryTracer.finish = finish  # type: ignore[method-assign]
-            machine.here.sleep(seconds)
+            QueryTracer.finish_statement = finish  # type: ignore[method-assign]
+            machine.current_machine.sleep(seconds)
         finish(self)
 
-    QueryTracer.finish = late  # type: ignore[method-assign]
+    QueryTracer.finish_statement = late  # type: ignore[method-assign]
 
 
 @pytest.mark.parametrize("callers", [1, 6])
@@ -64,7 +64,7 @@ def test_statement_reported_as_stuck_is_never_applied(callers: int) -> None:
             # Only the server has the short timeout, so the clients are still waiting when the statement is stuck.
             config = Config(query_seconds=1.0, max_query_seconds=1.0)
             system.settings = msgspec.structs.replace(system.settings, config=config)
-            limits.SLOW_SECONDS, limits.STUCK_SECONDS = 1.0, 0.5
+            limits.SLOW_QUERY_THRESHOLD_SECONDS, limits.STUCK_SECONDS = 1.0, 0.5
             database = await prepared(driver, "shop")
             await insert(database, 0)
             delay_next_write(1.55)
@@ -88,15 +88,15 @@ def test_uninterruptible_write_within_its_timeout_succeeds(callers: int) -> None
         database = await prepared(driver, "shop")
         await insert_many(database, range(3))
         epoch = core_of(system).epoch
-        repeat = QueryTracer.repeat
+        repeat = QueryTracer.run_cached_statement
 
         def slow(self: QueryTracer, cursor: Any, statement: Statement) -> bool:
             if statement.params == (3,):
-                QueryTracer.repeat = repeat  # type: ignore[method-assign]
-                machine.here.sleep(15)
+                QueryTracer.run_cached_statement = repeat  # type: ignore[method-assign]
+                machine.current_machine.sleep(15)
             return repeat(self, cursor, statement)
 
-        QueryTracer.repeat = slow  # type: ignore[method-assign]
+        QueryTracer.run_cached_statement = slow  # type: ignore[method-assign]
         writes = asyncio.gather(*(insert(database, 3 + one) for one in range(callers)))
         await asyncio.sleep(5)
         async with asyncio.timeout(0.5):
@@ -112,19 +112,19 @@ def test_slow_write_leaves_its_group_and_the_others_regroup() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         await insert(database, 0)
-        slow_sql, repeat, groups = "INSERT INTO t VALUES (5)", QueryTracer.repeat, list[int]()
+        slow_sql, repeat, groups = "INSERT INTO t VALUES (5)", QueryTracer.run_cached_statement, list[int]()
         together = PrimaryFile.commit_group
 
         def slow(self: QueryTracer, cursor: Any, statement: Statement) -> bool:
             if statement.sql == slow_sql:
-                machine.here.sleep(2 * limits.SLOW_SECONDS)
+                machine.current_machine.sleep(2 * limits.SLOW_QUERY_THRESHOLD_SECONDS)
             return repeat(self, cursor, statement)
 
         def watched(self: PrimaryFile, queries: Sequence[Query], seconds: float) -> list[JobResult]:
             groups.append(len(queries))
             return together(self, queries, seconds)
 
-        QueryTracer.repeat = slow  # type: ignore[method-assign]
+        QueryTracer.run_cached_statement = slow  # type: ignore[method-assign]
         PrimaryFile.commit_group = watched  # type: ignore[method-assign]
         await asyncio.gather(
             *(database.prepare(slow_sql).run() if n == 5 else insert(database, n) for n in range(1, 11))
@@ -142,15 +142,15 @@ def test_bug_in_a_callback_restarts_the_primary() -> None:
         database = await prepared(driver, "shop")
         for number in range(3):
             await insert(database, number)
-        finished = Replicator.finished
+        finished = Replicator.hold_response_until_committed
 
         def broken(*_: Any) -> Any:
-            Replicator.finished = finished  # type: ignore[method-assign]
+            Replicator.hold_response_until_committed = finished  # type: ignore[method-assign]
             raise RuntimeError("a fault that nobody knows of")
 
-        Replicator.finished = broken  # type: ignore[method-assign, assignment]
+        Replicator.hold_response_until_committed = broken  # type: ignore[method-assign, assignment]
         await insert(database, 3)
-        assert Replicator.finished is finished
+        assert Replicator.hold_response_until_committed is finished
         assert await rows(database) == [0, 1, 2, 3]
 
     used(use)
@@ -202,11 +202,11 @@ def test_constraint_violation_keeps_other_writes_grouped() -> None:
         add = database.prepare("INSERT INTO u VALUES (?)")
         await add.bind(0).run()
         for turn in range(4):
-            before = core_of(system).leader.window.end
+            before = core_of(system).leader.chunk_window.end_ordinal
             numbers = [0, *range(100 * turn + 1, 100 * turn + 30)]
             told = await asyncio.gather(*(add.bind(one).run() for one in numbers), return_exceptions=True)
             assert [one for one, did in zip(numbers, told, strict=True) if isinstance(did, Error)] == [0]
-            assert core_of(system).leader.window.end - before <= 3, "entries"
+            assert core_of(system).leader.chunk_window.end_ordinal - before <= 3, "entries"
 
     used(use)
 
@@ -219,14 +219,14 @@ def test_commit_in_progress_is_not_reported_as_lost() -> None:
         await database.exec("CREATE TABLE u (n UNIQUE)")
         add = database.prepare("INSERT INTO u VALUES (?)")
         await add.bind(0).run()
-        limits.GROUP_COMMIT_QUERIES = 2
-        commit = WalReader.commit
+        limits.MAX_GROUP_COMMIT_QUERIES = 2
+        commit = WalReader.read_commit
 
         def slow(self: WalReader, frames: int) -> WalCommit:
-            machine.here.sleep(0.05)
+            machine.current_machine.sleep(0.05)
             return commit(self, frames)
 
-        WalReader.commit = slow  # type: ignore[method-assign]
+        WalReader.read_commit = slow  # type: ignore[method-assign]
         told = await asyncio.gather(*(add.bind(n).run() for n in (0, 1, 2, 3)), return_exceptions=True)
         assert [type(one) for one in told if isinstance(one, Exception)] == [ConstraintError]
         assert not system.crashes
@@ -315,7 +315,7 @@ def test_unknown_write_does_not_block_reads_while_followers_are_full() -> None:
             await fill()
         asker = session._asker  # pyright: ignore[reportPrivateUsage]
         since = session.bookmark
-        asker.add_in_doubt(
+        asker.record_in_doubt_write(
             Query(asker.database_id, Mode.RUN, (), "", 1.0, key=b"it never arrived", since=since)
         )
         assert await session.prepare("SELECT 1").raw(timeout=3.0) == [[1]]

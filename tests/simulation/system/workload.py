@@ -15,7 +15,7 @@ from tests.simulation.system.system import REGIONS, Driver
 from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error, OutcomeUnknown, PartlyApplied
-from raylite.policies.system import REGISTRY, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.sessions import AsyncSession
 from raylite.router.client.statements import AsyncStatement
@@ -64,7 +64,7 @@ async def prepared(driver: Driver, name: str) -> AsyncDatabase:
         try:
             await database.batch([database.prepare(TABLE), database.prepare(PLACES)], timeout=10.0)
         except Error:
-            await asyncio.sleep(limits.RETRY_SECONDS)
+            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
         else:
             return database
 
@@ -225,7 +225,7 @@ class Traveller:
             try:
                 found = await _rows(session.prepare("SELECT n FROM t"))
             except Error:
-                await asyncio.sleep(limits.RETRY_SECONDS)
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
             else:
                 time = 0.0
                 if self._chance.random() < 0.15:  # clocks are set by messages, which travel
@@ -256,11 +256,11 @@ async def come_and_go(driver: Driver, name: str, chance: Random, times: int) -> 
         await asyncio.sleep(chance.uniform(0, 2))
         while True:
             try:
-                await driver.peers.call(REGISTRY, "delete", name)
+                await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", name)
             except DatabaseNotFound:
                 break
             except Error:
-                await asyncio.sleep(limits.RETRY_SECONDS)
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
 
 async def replace_followers(
@@ -270,7 +270,7 @@ async def replace_followers(
     for _ in range(times):
         await asyncio.sleep(chance.uniform(0.5, 3))
         with contextlib.suppress(Error):
-            await driver.peers.call(REGISTRY, "recover", name, (), seconds=20.0)
+            await driver.peers.call(REGISTRY_ACTOR_NAME, "recover", name, (), seconds=20.0)
             raise Violation(f"{name} was rebuilt though a quorum had it")
         with contextlib.suppress(Error):
             follower = chance.choice(followers)
@@ -301,7 +301,9 @@ async def move(driver: Driver, name: str, chance: Random, times: int) -> None:
     for number in range(times):
         await asyncio.sleep(chance.uniform(0.5, 5))
         with contextlib.suppress(Error):
-            await driver.peers.call(REGISTRY, "set_placement", name, ("dedicated", "shared")[number % 2])
+            await driver.peers.call(
+                REGISTRY_ACTOR_NAME, "set_placement", name, ("dedicated", "shared")[number % 2]
+            )
 
 
 async def visit_tenants(driver: Driver, tenants: list[Ledger], chance: Random, times: int) -> None:
@@ -325,7 +327,7 @@ async def check_tenant(driver: Driver, ledger: Ledger) -> None:
         with contextlib.suppress(Error):
             found = await _rows(database.prepare("SELECT n FROM t"))
             break
-        await asyncio.sleep(limits.RETRY_SECONDS)
+        await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
     ledger.check(found, "the end", ledger.acknowledged)
     if foreign := set(found) - ledger.acknowledged - ledger.unknown:
         raise Violation(f"{ledger.name} has rows that were never written to it: {sorted(foreign)}")

@@ -26,7 +26,7 @@ from raylite.actors.follower.journal import Journal
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.server import Server
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import NoReply, StorageFailed, StorageFull, Unreachable
 
 SEGMENT_BYTES = 1 << 20
@@ -48,14 +48,14 @@ def test_a_cut_stops_the_ways_that_it_names_until_it_ends(tmp_path: Path) -> Non
 
 def test_what_arrives_through_a_cut_is_held_until_it_ends_or_the_connection_breaks(tmp_path: Path) -> None:
     def agree(_connection: Connection, message: Payload) -> Payload:
-        return Appended("db", 1, 1, origin("db"))
+        return Appended("db", 1, 1, initial_bookmark("db"))
 
     async def body() -> None:
         server = await Server.start(LISTENER, agree, "127.0.0.1")
         connection = await dialling(World(tmp_path, "driver"))(DIALLER, server.endpoint, agree)
         assert await connection.call(append(1), 5) is not None
         begun = time.monotonic()
-        rules.write(tmp_path, [Cut((LISTENER.actor,), (), soon(0.3), to_one=False)])
+        rules.write(tmp_path, [Cut((LISTENER.actor_name,), (), soon(0.3), to_one=False)])
         assert await connection.call(append(2), 5) is not None
         assert time.monotonic() - begun >= 0.3
         rules.write(tmp_path, [Cut(("driver",), (), soon(), breaks=True)])
@@ -87,9 +87,9 @@ def test_a_failed_sync_costs_what_it_covered_and_nothing_before(tmp_path: Path) 
     journal.close()
     rules.write(tmp_path, [])
     again = journal_on(tmp_path, world)
-    held = again.recovered["a"]
-    assert not held.discarded
-    assert held.end.sequence >= 2
+    held = again.recovered_logs["a"]
+    assert not held.is_discarded_as_corrupt
+    assert held.last_chunk_position.sequence >= 2
     again.close()
 
 
@@ -123,8 +123,8 @@ def test_a_torn_write_ends_the_process_and_what_was_synced_is_there(tmp_path: Pa
     rules.write(tmp_path, [])
     journal.close()
     again = journal_on(tmp_path, world)
-    assert again.recovered["a"].end.sequence >= 2
-    assert not again.recovered["a"].discarded
+    assert again.recovered_logs["a"].last_chunk_position.sequence >= 2
+    assert not again.recovered_logs["a"].is_discarded_as_corrupt
     again.close()
 
 
@@ -134,7 +134,7 @@ def test_every_bit_that_is_flipped_in_a_journal_is_noticed_or_leaves_all_that_co
     for batch in (begin("a"), first, entries("a", 1, end=position_of(first[-1]))):
         journal.write(batch)
         journal.sync()
-    os.close(journal._lock)  # pyright: ignore[reportPrivateUsage] - a kill leaves no mark behind
+    os.close(journal._lock_descriptor)  # pyright: ignore[reportPrivateUsage] - a kill leaves no mark behind
     (segment,) = (tmp_path / "1").glob("*.journal")
     whole, lost = segment.read_bytes(), 0
     for seed in range(60):
@@ -143,9 +143,9 @@ def test_every_bit_that_is_flipped_in_a_journal_is_noticed_or_leaves_all_that_co
         segment.write_bytes(whole)
         assert damage.flip_journal(tmp_path / "1", random.Random(seed))
         again = journal_on(tmp_path, world)
-        held = again.recovered["a"]
-        lost += held.discarded
-        assert held.discarded or held.end.sequence == 4
+        held = again.recovered_logs["a"]
+        lost += held.is_discarded_as_corrupt
+        assert held.is_discarded_as_corrupt or held.last_chunk_position.sequence == 4
         again.close()
     assert lost
 

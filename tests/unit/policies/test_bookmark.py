@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies.bookmark import Bookmark, extend, origin
+from raylite.policies.bookmark import Bookmark, extend_log_digest, initial_bookmark
 from raylite.policies.errors import BookmarkError
 
 _BOOKMARKS = st.builds(
@@ -38,7 +38,7 @@ def test_the_order_of_texts_is_the_order_of_history(a: Bookmark, b: Bookmark) ->
     assert (a.epoch, a.sequence) <= (b.epoch, b.sequence) or a > b
 
 
-_GOOD = str(origin("db"))
+_GOOD = str(initial_bookmark("db"))
 
 
 @pytest.mark.parametrize(
@@ -78,18 +78,25 @@ def test_an_error_about_a_long_text_is_short() -> None:
 
 
 def test_databases_differ_from_their_first_bookmark_on() -> None:
-    one, other = origin("one"), origin("other")
+    one, other = initial_bookmark("one"), initial_bookmark("other")
     assert one.history != other.history
     assert one.digest != other.digest
-    assert origin("one") == one
+    assert initial_bookmark("one") == one
     assert (one.epoch, one.sequence) == (0, 0)
 
 
 def test_the_digest_covers_what_came_before_and_every_byte() -> None:
-    start = origin("db").digest
-    assert extend(start, b"ab") == blake2b(start + b"ab", digest_size=12).digest()
+    start = initial_bookmark("db").digest
+    assert extend_log_digest(start, b"ab") == blake2b(start + b"ab", digest_size=12).digest()
     assert (
-        len({extend(start, b"ab"), extend(start, b"aB"), extend(start, b"ab\0"), extend(bytes(12), b"ab")})
+        len(
+            {
+                extend_log_digest(start, b"ab"),
+                extend_log_digest(start, b"aB"),
+                extend_log_digest(start, b"ab\0"),
+                extend_log_digest(bytes(12), b"ab"),
+            }
+        )
         == 4
     )
-    assert extend(start, memoryview(b"ab")) == extend(start, b"ab")
+    assert extend_log_digest(start, memoryview(b"ab")) == extend_log_digest(start, b"ab")

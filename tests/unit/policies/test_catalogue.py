@@ -29,7 +29,7 @@ def database(tmp_path: Path) -> Iterator[CatalogueDatabase]:
 def test_a_catalogue_that_is_there_opens_without_writing(database: CatalogueDatabase) -> None:
     database.refusal = StorageFull("followers", "no room")
     asyncio.run(database.catalogue.migrate())
-    assert asyncio.run(database.catalogue.all()) == []
+    assert asyncio.run(database.catalogue.list_databases()) == []
     with pytest.raises(StorageFull):
         asyncio.run(database.catalogue.insert(SHOP))
 
@@ -41,21 +41,21 @@ def test_a_name_is_taken_once_until_it_is_deleted(database: CatalogueDatabase) -
         with pytest.raises(DatabaseExists):
             await catalogue.insert(DatabaseEntry("id2", "shop", None, "enam", (), "auto", 8))
         await catalogue.update(SHOP, MEMBERS)
-        entry = await catalogue.get("shop")
-        assert (entry.members, await catalogue.all()) == (MEMBERS, [entry])
+        entry = await catalogue.get_by_name("shop")
+        assert (entry.members, await catalogue.list_databases()) == (MEMBERS, [entry])
         await catalogue.delete(entry, 99)
         with pytest.raises(DatabaseNotFound):
-            await catalogue.get("shop")
-        (deleted,) = await catalogue.undropped_tombstones()
+            await catalogue.get_by_name("shop")
+        (deleted,) = await catalogue.tombstones_awaiting_follower_drop()
         assert (deleted.database_id, deleted.members, deleted.deleted_us) == ("id1", MEMBERS, 99)
         await catalogue.insert(DatabaseEntry("id2", "shop", None, "enam", (), "auto", 8))
         await catalogue.remove_tombstone("id1")
         assert await catalogue.tombstone_ids() == ["id1"], "followers may hold it"
-        await catalogue.mark_dropped("id1")
-        assert await catalogue.undropped_tombstones() == []
+        await catalogue.mark_dropped_by_followers("id1")
+        assert await catalogue.tombstones_awaiting_follower_drop() == []
         await catalogue.remove_tombstone("id1")
         assert await catalogue.tombstone_ids() == []
-        assert (await catalogue.get("shop")).database_id == "id2"
+        assert (await catalogue.get_by_name("shop")).database_id == "id2"
 
     asyncio.run(case())
 
@@ -65,7 +65,7 @@ def test_update_without_members_keeps_them(database: CatalogueDatabase) -> None:
         await database.catalogue.insert(SHOP)
         await database.catalogue.update(SHOP, MEMBERS)
         await database.catalogue.update(SHOP)
-        assert (await database.catalogue.get("shop")).members == MEMBERS
+        assert (await database.catalogue.get_by_name("shop")).members == MEMBERS
 
     asyncio.run(case())
 
@@ -74,7 +74,7 @@ def test_a_database_that_was_never_joined_can_be_deleted(database: CatalogueData
     async def case() -> None:
         await database.catalogue.insert(SHOP)
         await database.catalogue.delete(SHOP, 1)
-        assert [one.members for one in await database.catalogue.undropped_tombstones()] == [None]
+        assert [one.members for one in await database.catalogue.tombstones_awaiting_follower_drop()] == [None]
 
     asyncio.run(case())
 
@@ -89,12 +89,12 @@ def test_many_databases_are_read_in_parts(
         for name in names:
             await catalogue.insert(DatabaseEntry(f"id-{name}", name, None, "enam", (), "auto", 7))
         for name in names[:4]:
-            await catalogue.update((await catalogue.get(name)).with_state(DatabaseState.ACTIVE))
-        assert [one.name for one in await catalogue.all()] == names
-        assert [one.name for one in await catalogue.all(awake=True)] == names[:4]
-        assert await catalogue.ids() == [f"id-{name}" for name in names]
+            await catalogue.update((await catalogue.get_by_name(name)).with_state(DatabaseState.ACTIVE))
+        assert [one.name for one in await catalogue.list_databases()] == names
+        assert [one.name for one in await catalogue.list_databases(awake=True)] == names[:4]
+        assert await catalogue.database_ids() == [f"id-{name}" for name in names]
         assert await catalogue.existing_ids(["id-d1", "id-d8", "another"]) == {"id-d1", "id-d8"}
-        page = await catalogue.page("d1", 2, pattern="d[0-6]", offset=1)
+        page = await catalogue.list_page("d1", 2, pattern="d[0-6]", offset=1)
         assert [one.name for one in page] == ["d3", "d4"]
         await catalogue.delete(page[1], 1)
         assert await catalogue.count() == await catalogue.count("d*") == len(names) - 1

@@ -98,6 +98,6 @@ def test_running_system_accepts_only_its_own_values() -> None:
 
 
 def test_ranges_fit_the_fixed_limits() -> None:
-    assert RANGES["result_bytes"].maximum + limits.SQL_BYTES < limits.FRAME_BYTES
+    assert RANGES["result_bytes"].maximum + limits.SQL_BYTES < limits.MAX_FRAME_BYTES
     assert RANGES["lease_seconds"].minimum > 4 * limits.HEARTBEAT_SECONDS
-    assert RANGES["lease_seconds"].maximum < limits.START_SECONDS
+    assert RANGES["lease_seconds"].maximum < limits.ACTOR_START_TIMEOUT_SECONDS

@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies.freshness import CommitHistory, round_up_to_step
-from raylite.policies.limits import HEALTH_SAMPLES
+from raylite.policies.freshness import CommitHistory, round_up_lag_seconds
+from raylite.policies.limits import MAX_COMMIT_HISTORY_SAMPLES
 
 
 def _trail(*samples: tuple[float, str]) -> CommitHistory:
     trail = CommitHistory()
     for now, bookmark in samples:
-        trail.record(bookmark, now)
+        trail.record_commit(bookmark, now)
     return trail
 
 
@@ -42,10 +42,10 @@ def test_less_than_a_second_is_nothing() -> None:
     ("seconds", "rounded"), [(1, 1), (1.1, 2), (2.1, 5), (5, 5), (5.1, 10), (31, 50), (99, 100), (101, 200)]
 )
 def test_ages_are_rounded_up_so_that_they_change_seldom(seconds: float, rounded: float) -> None:
-    assert round_up_to_step(seconds) == rounded
+    assert round_up_lag_seconds(seconds) == rounded
 
 
-@given(st.lists(st.floats(0, 50), min_size=1, max_size=5 * HEALTH_SAMPLES), st.data())
+@given(st.lists(st.floats(0, 50), min_size=1, max_size=5 * MAX_COMMIT_HISTORY_SAMPLES), st.data())
 def test_an_age_is_never_too_high_and_who_is_behind_is_never_taken_for_fresh(
     pauses: list[float], data: st.DataObject
 ) -> None:
@@ -53,9 +53,9 @@ def test_an_age_is_never_too_high_and_who_is_behind_is_never_taken_for_fresh(
     for number, pause in enumerate(pauses):
         now += pause
         moments.append(now)
-        trail.record(f"{number:04}", now)
+        trail.record_commit(f"{number:04}", now)
     shown = data.draw(st.integers(0, len(moments) - 1))
     age = now + 1000 - moments[shown + 1] if shown + 1 < len(moments) else 0.0
     told = trail.lag_ms(f"{shown:04}", now + 1000) / 1000
-    assert told <= (round_up_to_step(age) if age else 0)
+    assert told <= (round_up_lag_seconds(age) if age else 0)
     assert told >= (1000 if age else 0)

@@ -6,8 +6,8 @@ import ast
 from pathlib import Path
 
 from raylite.policies import limits
-from raylite.policies.placement.followers import tolerated_nodes
-from raylite.policies.system import FollowerSite
+from raylite.policies.placement.followers import tolerated_node_losses
+from raylite.policies.system import FollowerLocation
 
 
 def test_every_bound_has_a_name_of_its_own() -> None:
@@ -19,13 +19,16 @@ def test_every_bound_has_a_name_of_its_own() -> None:
 
 
 def test_a_follower_notices_silence_only_after_several_heartbeats() -> None:
-    assert limits.PEER_SILENCE_SECONDS > 3 * limits.HEARTBEAT_SECONDS
+    assert limits.PEER_UNRESPONSIVE_SECONDS > 3 * limits.HEARTBEAT_SECONDS
 
 
 def test_a_frame_holds_the_largest_value_statement_and_result() -> None:
-    assert limits.FRAME_BYTES > limits.RESULT_BYTES + limits.SQL_BYTES
-    assert limits.FRAME_BYTES > limits.VALUE_BYTES
+    assert limits.MAX_FRAME_BYTES > limits.MAX_RESULT_BYTES_SETTING + limits.SQL_BYTES
+    assert limits.MAX_FRAME_BYTES > limits.VALUE_BYTES
 
 
 def test_five_followers_survive_two() -> None:
-    assert tolerated_nodes([FollowerSite(str(n), str(n), "enam") for n in range(limits.FOLLOWERS)]) == 2
+    assert (
+        tolerated_node_losses([FollowerLocation(str(n), str(n), "enam") for n in range(limits.FOLLOWERS)])
+        == 2
+    )

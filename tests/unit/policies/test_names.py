@@ -9,14 +9,14 @@ from ray._private.label_utils import validate_node_label_syntax
 
 from raylite.policies.errors import InvalidName
 from raylite.policies.limits import NAME_CHARACTERS
-from raylite.policies.names import REGION_CHARACTERS, checked_region_name, database_name
+from raylite.policies.names import MAX_REGION_NAME_CHARACTERS, checked_database_name, checked_region_name
 
 _TEXTS = st.one_of(st.text(max_size=70), st.text("aZ09-_.:/ é\n", max_size=70))
 
 
 @pytest.mark.parametrize("name", ["shop", "Shop-2", "0", "a_b", "x" * NAME_CHARACTERS])
 def test_a_plain_name_is_a_database_name(name: str) -> None:
-    assert database_name(name) == name
+    assert checked_database_name(name) == name
 
 
 @pytest.mark.parametrize(
@@ -41,14 +41,14 @@ def test_a_plain_name_is_a_database_name(name: str) -> None:
 )
 def test_a_name_that_could_be_misread_is_refused(name: str) -> None:
     with pytest.raises(InvalidName, match="name"):
-        database_name(name)
+        checked_database_name(name)
 
 
 @given(_TEXTS)
 def test_database_names_hold_only_what_the_rule_says(text: str) -> None:
     plain = set("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789")
     right = 0 < len(text) <= NAME_CHARACTERS and text[0] in plain and set(text) <= plain | {"-", "_"}
-    assert _accepted(database_name, text) == right
+    assert _accepted(checked_database_name, text) == right
 
 
 @given(_TEXTS)
@@ -65,7 +65,7 @@ def test_a_long_region_name_is_refused_in_short() -> None:
     with pytest.raises(InvalidName) as caught:
         checked_region_name("x" * 100_000)
     assert len(str(caught.value)) < 200
-    assert checked_region_name("x" * REGION_CHARACTERS)
+    assert checked_region_name("x" * MAX_REGION_NAME_CHARACTERS)
 
 
 def _accepted(check: object, text: str) -> bool:

@@ -13,14 +13,14 @@ from raylite.policies.errors import InvalidName
 from raylite.policies.regions import (
     BASE_ROUND_TRIP_MS,
     BUILT_IN_REGIONS,
-    DEFAULT,
+    DEFAULT_REGIONS,
     EARTH_RADIUS_KM,
-    MS_PER_KM,
+    ROUND_TRIP_MS_PER_KM,
     Coordinates,
     Regions,
     RegionSpec,
     great_circle_km,
-    parse,
+    parse_regions,
 )
 
 _PLAIN = Regions()
@@ -43,7 +43,7 @@ def _chord_km(a: Coordinates, b: Coordinates) -> float:
 
 def test_the_built_in_regions_are_those_of_d1() -> None:
     assert set(BUILT_IN_REGIONS) == {"wnam", "enam", "sam", "weur", "eeur", "apac", "oc", "afr", "me"}
-    assert set(DEFAULT) <= set(BUILT_IN_REGIONS)
+    assert set(DEFAULT_REGIONS) <= set(BUILT_IN_REGIONS)
 
 
 @given(_PLACES, _PLACES)
@@ -64,11 +64,11 @@ def test_a_typical_round_trip_is_possible_and_near_what_distance_suggests(a: str
     assert typical == _PLAIN.round_trip_ms(b, a)
     assert typical > distance * 0.01, "faster than light in glass"
     # The most is from South America to Africa: traffic goes by way of Europe.
-    assert 0.7 < typical / (BASE_ROUND_TRIP_MS + MS_PER_KM * distance) < 3.1
+    assert 0.7 < typical / (BASE_ROUND_TRIP_MS + ROUND_TRIP_MS_PER_KM * distance) < 3.1
 
 
 def test_the_round_trips_of_the_default_regions_are_realistic() -> None:
-    found = [_PLAIN.round_trip_ms(a, b) for a, b in itertools.combinations(DEFAULT, 2)]
+    found = [_PLAIN.round_trip_ms(a, b) for a, b in itertools.combinations(DEFAULT_REGIONS, 2)]
     assert found == [80.0, 200.0, 160.0]
 
 
@@ -86,7 +86,9 @@ def test_an_unknown_label_has_no_distance_and_no_round_trip() -> None:
 def test_a_region_of_ones_own_gets_its_round_trip_from_its_distance() -> None:
     regions = Regions({"berlin": (52.52, 13.40)})
     distance = great_circle_km((52.52, 13.40), BUILT_IN_REGIONS["weur"])
-    assert regions.round_trip_ms("berlin", "weur") == pytest.approx(BASE_ROUND_TRIP_MS + MS_PER_KM * distance)
+    assert regions.round_trip_ms("berlin", "weur") == pytest.approx(
+        BASE_ROUND_TRIP_MS + ROUND_TRIP_MS_PER_KM * distance
+    )
     assert regions.round_trip_ms("enam", "weur") == 80.0
 
 
@@ -95,7 +97,9 @@ def test_a_built_in_region_that_was_moved_is_where_it_was_moved_to() -> None:
     assert regions.coordinates("weur") == (-33.9, 18.4)
     distance = regions.distance_km("weur", "enam")
     assert distance is not None
-    assert regions.round_trip_ms("weur", "enam") == pytest.approx(BASE_ROUND_TRIP_MS + MS_PER_KM * distance)
+    assert regions.round_trip_ms("weur", "enam") == pytest.approx(
+        BASE_ROUND_TRIP_MS + ROUND_TRIP_MS_PER_KM * distance
+    )
 
 
 def test_nearest_goes_by_distance_and_passes_over_what_has_none() -> None:
@@ -116,7 +120,7 @@ def test_nearest_goes_by_distance_and_passes_over_what_has_none() -> None:
 def test_regions_can_be_given_as_text_names_or_places(
     given_regions: RegionSpec, names: tuple[str, ...]
 ) -> None:
-    found, regions = parse(given_regions)
+    found, regions = parse_regions(given_regions)
     assert found == names
     assert regions.own == (given_regions if isinstance(given_regions, dict) else {})
 
@@ -127,4 +131,4 @@ def test_regions_can_be_given_as_text_names_or_places(
 )
 def test_what_is_no_region_or_no_place_is_refused(wrong: RegionSpec) -> None:
     with pytest.raises(InvalidName):
-        parse(wrong)
+        parse_regions(wrong)

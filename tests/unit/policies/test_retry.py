@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from raylite.policies.retry import RetryEvent, RetryState
+from raylite.policies.retry import AttemptEvent, WriteAttemptState
 
 
 def test_rejected_first_attempt_leaves_the_write_not_applied() -> None:
-    in_flight = RetryState.NOT_APPLIED.after(RetryEvent.SENT)
-    assert in_flight.is_uncertain
-    assert in_flight.after(RetryEvent.REJECTED) is RetryState.NOT_APPLIED
+    in_flight = WriteAttemptState.NOT_APPLIED.next_state(AttemptEvent.SENT)
+    assert in_flight.is_outcome_unknown
+    assert in_flight.next_state(AttemptEvent.REJECTED) is WriteAttemptState.NOT_APPLIED
 
 
-@pytest.mark.parametrize("event", RetryEvent)
-def test_only_an_answer_ends_doubt(event: RetryEvent) -> None:
-    in_doubt = RetryState.IN_FLIGHT.after(RetryEvent.LOST)
-    assert in_doubt.after(event).is_uncertain == (event is not RetryEvent.ANSWERED)
+@pytest.mark.parametrize("event", AttemptEvent)
+def test_only_an_answer_ends_doubt(event: AttemptEvent) -> None:
+    in_doubt = WriteAttemptState.IN_FLIGHT.next_state(AttemptEvent.LOST)
+    assert in_doubt.next_state(event).is_outcome_unknown == (event is not AttemptEvent.ANSWERED)
 
 
-@pytest.mark.parametrize("state", [RetryState.IN_FLIGHT, RetryState.DONE])
-def test_write_in_flight_or_done_cannot_be_sent(state: RetryState) -> None:
+@pytest.mark.parametrize("state", [WriteAttemptState.IN_FLIGHT, WriteAttemptState.DONE])
+def test_write_in_flight_or_done_cannot_be_sent(state: WriteAttemptState) -> None:
     with pytest.raises(RuntimeError, match="SENT"):
-        state.after(RetryEvent.SENT)
+        state.next_state(AttemptEvent.SENT)

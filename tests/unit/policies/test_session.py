@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import BookmarkError
 from raylite.policies.session import SessionState, begin
 
-_HERE, _ELSEWHERE = origin("here").history, origin("elsewhere").history
+_HERE, _ELSEWHERE = initial_bookmark("here").history, initial_bookmark("elsewhere").history
 _MARKS = st.builds(
     Bookmark, st.integers(0, 3), st.integers(0, 9), st.just(_HERE), st.binary(min_size=12, max_size=12)
 )
@@ -35,11 +35,11 @@ def test_a_session_that_starts_at_the_primary_may_read_anywhere_after_its_first_
     session = begin("first-primary")
     assert _demands(session) == ("", True)
     text = str(_mark(1, 5))
-    assert _demands(session.advance(text)) == (text, False)
+    assert _demands(session.advance_bookmark(text)) == (text, False)
 
 
 def test_a_session_that_starts_at_the_primary_stays_there_until_something_was_answered() -> None:
-    assert _demands(begin("first-primary").advance("")) == ("", True)
+    assert _demands(begin("first-primary").advance_bookmark("")) == ("", True)
 
 
 def test_a_session_can_start_at_a_bookmark() -> None:
@@ -49,9 +49,9 @@ def test_a_session_can_start_at_a_bookmark() -> None:
 
 def test_a_session_can_stay_at_the_primary() -> None:
     newest, older = str(_mark(1, 5)), str(_mark(1, 4))
-    session = begin("always-primary").advance(newest)
+    session = begin("always-primary").advance_bookmark(newest)
     assert _demands(session) == (newest, True)
-    assert _demands(session.advance(older).see(older)) == (newest, True)
+    assert _demands(session.advance_bookmark(older).require_bookmark(older)) == (newest, True)
 
 
 @pytest.mark.parametrize("wrong", ["", "first", "FIRST-PRIMARY", "first-primary ", "0" * 50, "x" * 10_000])
@@ -64,14 +64,14 @@ def test_what_is_no_constraint_is_refused_and_the_error_names_those_that_are(wro
 def test_a_bookmark_of_another_database_is_refused() -> None:
     session = begin(str(_mark(1, 5)))
     with pytest.raises(BookmarkError, match="another database"):
-        session.advance(str(_mark(2, 6, _ELSEWHERE)))
+        session.advance_bookmark(str(_mark(2, 6, _ELSEWHERE)))
 
 
 @given(st.lists(_MARKS, min_size=1))
 def test_a_session_never_goes_back_and_ends_at_the_highest_that_it_has_seen(marks: list[Bookmark]) -> None:
     states = [begin()]
     for mark in marks:
-        states.append(states[-1].advance(str(mark)))
+        states.append(states[-1].advance_bookmark(str(mark)))
     seen = [state.bookmark for state in states[1:] if state.bookmark]
     assert all(earlier <= later for earlier, later in pairwise(seen))
     assert seen[-1] == max(marks)

@@ -15,14 +15,14 @@ import pyarrow.compute
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables.arrow_sizes import (
     VIEW_TYPE_EQUIVALENTS,
-    bounded_slices,
-    leaves,
+    leaf_arrays,
     rows_per_batch,
+    split_into_bounded_slices,
 )
 from raylite.router.features.files.tables.batches import (
     INT64_RANGE,
     MAX_EXACT_INTEGER,
-    PLAIN_TYPES,
+    SQLITE_VALUE_TYPES,
     ColumnBatch,
     ColumnValues,
     ValueKinds,
@@ -30,8 +30,8 @@ from raylite.router.features.files.tables.batches import (
 from raylite.router.features.files.tables.options import (
     ReadOptions,
     TargetType,
-    excerpt,
     format_type_option,
+    quote_excerpt,
 )
 from raylite.router.features.files.tables.saved_index import SavedPandasIndex
 from raylite.router.features.files.tables.target import TargetTable, check_column_names
@@ -54,14 +54,14 @@ class ArrowSource:
     """Converts Arrow data or a pandas data frame to batches of SQLite values, for loading into a table.
 
     Attributes:
-        notes: What was changed or assumed, once for each column. Each note is its own key.
+        user_notes: What was changed or assumed, once for each column. Each note is its own key.
     """
 
     def __init__(self, target: TargetTable, options: ReadOptions) -> None:
-        self._target, self._options = target, options
-        self.notes: dict[str, str] = {}
+        self._target_table, self._options = target, options
+        self.user_notes: dict[str, str] = {}
 
-    def from_stream(
+    def batches_from_stream(
         self, schema: pa.Schema, parts: Iterable[pa.RecordBatch | pa.Table], rows: int | None
     ) -> Iterator[ColumnBatch]:
         """Convert Arrow record batches to size-limited batches of SQLite values, and yield at least one.
@@ -69,15 +69,15 @@ class ArrowSource:
         `rows` is the length of the whole source, if known.
         """
         check_column_names(schema.names)
-        index = SavedPandasIndex(schema, rows, self._target)
-        self.notes |= {one: one for one in index.notes}
+        index = SavedPandasIndex(schema, rows, self._target_table)
+        self.user_notes |= {one: one for one in index.user_notes}
         # `Schema.empty_table` would import pandas, which takes tens of megabytes.
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, one.type) for one in schema], schema=schema)
-        yield from index.applied(
-            batch for data in itertools.chain([empty], parts) for batch in from_arrow(data, self)
+        yield from index.apply_to_batches(
+            batch for data in itertools.chain([empty], parts) for batch in batches_from_arrow(data, self)
         )
 
-    def from_pandas(self, frame: pd.DataFrame) -> Iterator[ColumnBatch]:
+    def batches_from_pandas(self, frame: pd.DataFrame) -> Iterator[ColumnBatch]:
         """Convert a data frame to size-limited batches of SQLite values, and yield at least one.
 
         Named index levels become columns.
@@ -89,54 +89,56 @@ class ArrowSource:
         check_column_names(names)
         if len(frame) and None in frame.index.names and frame.index.dtype.kind not in "iu":
             note = "The data frame's index has no name, so it was skipped. Call `reset_index()` to load it."
-            self.notes[note] = note
+            self.user_notes[note] = note
         sample = frame.iloc[:100]
-        step = rows_per_batch(len(sample), len(names), sum(_decoded_bytes(one) for _, one in sample.items()))
+        step = rows_per_batch(
+            len(sample), len(names), sum(_series_size_bytes(one) for _, one in sample.items())
+        )
         for start in range(0, max(1, len(frame)), step):
             part = frame.iloc[start : start + step]
             columns = [part.index.get_level_values(at).to_series() for at in levels]
             columns += [column for _, column in part.items()]
-            yield {name: self._from_series(name, one) for name, one in zip(names, columns, strict=True)}
+            yield {name: self._convert_series(name, one) for name, one in zip(names, columns, strict=True)}
 
-    def note(self, column: str, text: str) -> None:
+    def add_user_note(self, column: str, text: str) -> None:
         """Record a warning about a column, to show to the user after the load.
 
         `text` continues a sentence that starts with the column's name.
         """
-        note = f"Column {excerpt(column)} {text}"
-        self.notes[note] = note
+        note = f"Column {quote_excerpt(column)} {text}"
+        self.user_notes[note] = note
 
-    def _from_series(self, name: str, series: pd.Series[Any]) -> ColumnValues:
+    def _convert_series(self, name: str, series: pd.Series[Any]) -> ColumnValues:
         if (
             series.dtype == object
         ):  # Arrow refuses a mix of types, or converts it silently; SQLite can keep it
             values = series.where(series.notna(), None).tolist()
             types = set(map(type, values))
-            if types <= PLAIN_TYPES and all(one in INT64_RANGE for one in values if type(one) is int):
-                return ColumnValues.of(values)
+            if types <= SQLITE_VALUE_TYPES and all(one in INT64_RANGE for one in values if type(one) is int):
+                return ColumnValues.from_values(values)
             if types <= {dict, list, type(None)}:
-                return self._as_json(name, values)
+                return self._convert_to_json_text(name, values)
             groups = _positions_by_type(values)
             if len(groups) > 1:
                 kinds = ValueKinds.NONE
                 for positions in groups:
-                    part = self._from_series(name, series.iloc[positions])
-                    kinds |= part.kinds
+                    part = self._convert_series(name, series.iloc[positions])
+                    kinds |= part.value_kinds
                     for at, value in zip(positions, part.values, strict=True):
                         values[at] = value
                 return ColumnValues(kinds, values)
         try:
-            return self.convert(name, pa.array(series, from_pandas=True))
+            return self.convert_column(name, pa.array(series, from_pandas=True))
         except (pa.ArrowException, OverflowError, TypeError) as error:
             raise _unconvertible_error(name, error) from error
 
-    def convert(self, name: str, column: Any) -> ColumnValues:
+    def convert_column(self, name: str, column: Any) -> ColumnValues:
         """Convert one Arrow array to a column of SQLite values.
 
         Raise `ParameterError` if SQLite cannot store its values.
         """
         try:
-            return self._convert(name, column)
+            return self._convert_by_arrow_type(name, column)
         except (pa.ArrowException, ValueError, OverflowError) as error:
             raise _unconvertible_error(name, error) from error
         except KeyError as error:
@@ -144,7 +146,7 @@ class ArrowSource:
                 name, "a map has the same key twice, which JSON cannot hold"
             ) from error
 
-    def _convert(self, name: str, column: Any) -> ColumnValues:  # noqa: PLR0912 - one branch for each family of types
+    def _convert_by_arrow_type(self, name: str, column: Any) -> ColumnValues:  # noqa: PLR0912 - one branch for each family of types
         kind = column.type
         if isinstance(kind, pa.BaseExtensionType):
             if kind.extension_name == "arrow.uuid":
@@ -152,15 +154,15 @@ class ArrowSource:
                     ValueKinds.TEXT, [None if one is None else str(one) for one in column.to_pylist()]
                 )
             if len(getattr(kind, "shape", ())) == 1 and _is_vector(kind.storage_type):
-                return self._convert(name, column.cast(kind.storage_type))
+                return self._convert_by_arrow_type(name, column.cast(kind.storage_type))
             if pa.types.is_nested(kind.storage_type):  # a tensor, for example
-                return self._as_json(name, column.to_pylist())
+                return self._convert_to_json_text(name, column.to_pylist())
             if kind.extension_name.startswith("arrow."):
-                return self._convert(name, column.cast(kind.storage_type))
+                return self._convert_by_arrow_type(name, column.cast(kind.storage_type))
         elif pa.types.is_dictionary(kind):
-            return self._convert(name, _decode_dictionary(column))
+            return self._convert_by_arrow_type(name, _decode_dictionary(column))
         elif pa.types.is_run_end_encoded(kind):
-            return self._convert(name, compute.run_end_decode(column))
+            return self._convert_by_arrow_type(name, compute.run_end_decode(column))
         elif pa.types.is_null(kind):
             return ColumnValues(ValueKinds.NONE, [None] * len(column))
         elif pa.types.is_integer(kind) or pa.types.is_boolean(kind):
@@ -169,7 +171,7 @@ class ArrowSource:
             reals = column.cast(pa.float64())
             if compute.any(is_nan := compute.is_nan(reals)).as_py():
                 reals = compute.if_else(is_nan, None, reals)
-                self.note(name, "has NULL in place of NaN, which SQLite cannot store.")
+                self.add_user_note(name, "has NULL in place of NaN, which SQLite cannot store.")
             return ColumnValues(ValueKinds.REAL, reals.to_pylist())
         elif kind in (pa.string(), pa.large_string(), pa.string_view()):
             return ColumnValues(ValueKinds.TEXT, column.to_pylist())
@@ -178,26 +180,31 @@ class ArrowSource:
         ):
             return ColumnValues(ValueKinds.BLOB, column.to_pylist())
         elif pa.types.is_decimal(kind):
-            return self._from_decimal(name, column)
+            return self._convert_decimal_column(name, column)
         elif pa.types.is_duration(kind):
-            self.note(name, "has durations, which were stored in seconds.")
+            self.add_user_note(name, "has durations, which were stored in seconds.")
             ticks = column.cast(pa.int64()).cast(pa.float64(), safe=False)
-            return self._convert(name, compute.divide(ticks, _TICKS_PER_SECOND[kind.unit]))
+            return self._convert_by_arrow_type(name, compute.divide(ticks, _TICKS_PER_SECOND[kind.unit]))
         elif pa.types.is_date(kind) or pa.types.is_time(kind) or pa.types.is_timestamp(kind):
             if (zone := getattr(kind, "tz", None)) not in (None, "UTC", "Etc/UTC", "+00:00"):
-                self.note(name, f"has times in the zone {excerpt(str(zone))}, which were stored in UTC.")
-            return self._convert(name, _times_to_text(name, column))
-        elif _is_vector(kind) and self._target.wanted(name, self._options) is not TargetType.TEXT:
-            if any(one.null_count for one in leaves(column)):
-                self.note(name, "has vectors with missing elements, which were stored as NaN.")
+                self.add_user_note(
+                    name, f"has times in the zone {quote_excerpt(str(zone))}, which were stored in UTC."
+                )
+            return self._convert_by_arrow_type(name, _times_to_text(name, column))
+        elif (
+            _is_vector(kind)
+            and self._target_table.target_type_for(name, self._options) is not TargetType.TEXT
+        ):
+            if any(one.null_count for one in leaf_arrays(column)):
+                self.add_user_note(name, "has vectors with missing elements, which were stored as NaN.")
             return ColumnValues(ValueKinds.BLOB, [_pack_vector(one.values) for one in column])
         elif pa.types.is_nested(kind):
-            return self._as_json(name, column.to_pylist(maps_as_pydicts="strict"))
+            return self._convert_to_json_text(name, column.to_pylist(maps_as_pydicts="strict"))
         raise _unconvertible_error(name, f"SQLite has no equivalent of {kind}")
 
-    def _from_decimal(self, name: str, column: Any) -> ColumnValues:
+    def _convert_decimal_column(self, name: str, column: Any) -> ColumnValues:
         """Convert a decimal column to numbers if SQLite can keep its full precision, and otherwise to text."""
-        kind, wanted = column.type, self._target.wanted(name, self._options)
+        kind, wanted = column.type, self._target_table.target_type_for(name, self._options)
         text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
         if kind.scale == 0 and kind.precision <= _MAX_EXACT_INTEGER_DIGITS:
             return convert_integers(text.cast(pa.int64()))
@@ -205,7 +212,7 @@ class ArrowSource:
             return ColumnValues(ValueKinds.REAL, text.cast(pa.float64()).to_pylist())
         plain = [f"{Decimal(one):f}" if one and "E" in one else one for one in text.to_pylist()]
         if wanted is None:
-            self.note(
+            self.add_user_note(
                 name,
                 "has decimals that can have more digits than SQLite's numbers, so they were stored as text. "
                 f"To store numbers, pass {format_type_option(name, 'REAL' if kind.scale > 0 else 'INTEGER')}.",
@@ -218,33 +225,36 @@ class ArrowSource:
             plain = [one and one.replace(".", ",") for one in plain]  # as the column's converter will read it
         return ColumnValues(ValueKinds.TEXT, plain)
 
-    def _as_json(self, name: str, values: list[Any]) -> ColumnValues:
+    def _convert_to_json_text(self, name: str, values: list[Any]) -> ColumnValues:
         try:
             texts = [None if one is None else _JSON_ENCODER.encode(one).decode() for one in values]
         except (TypeError, UnicodeError, RecursionError) as error:
             raise _unconvertible_error(name, error) from error
         first = next((one for one in texts if one not in (None, "[]")), None)
-        if first and self._target.wanted(name, self._options) is not TargetType.VECTOR:
+        if first and self._target_table.target_type_for(name, self._options) is not TargetType.VECTOR:
             if _FLOAT_LIST_PATTERN.fullmatch(first) and "." in first:
-                self.note(
+                self.add_user_note(
                     name,
                     "has lists of numbers other than float32, which were stored as JSON text. For vector search, "
                     f'convert them with `astype("float32")`, or pass {format_type_option(name, "VECTOR")}.',
                 )
             else:
-                self.note(name, "has nested values, which were stored as JSON text.")
+                self.add_user_note(name, "has nested values, which were stored as JSON text.")
         return ColumnValues(ValueKinds.TEXT, texts)
 
 
-def from_arrow(data: pa.RecordBatch | pa.Table, source: ArrowSource | None = None) -> Iterator[ColumnBatch]:
+def batches_from_arrow(
+    data: pa.RecordBatch | pa.Table, source: ArrowSource | None = None
+) -> Iterator[ColumnBatch]:
     """Convert Arrow data to size-limited batches of SQLite values, and yield at least one.
 
     Without `source`, convert as for a new table.
     """
     source = source or ArrowSource(TargetTable("", []), ReadOptions())
-    for part in bounded_slices(data):
+    for part in split_into_bounded_slices(data):
         yield {
-            name: source.convert(name, one) for name, one in zip(data.schema.names, part.columns, strict=True)
+            name: source.convert_column(name, one)
+            for name, one in zip(data.schema.names, part.columns, strict=True)
         }
 
 
@@ -252,7 +262,7 @@ def _column_name(name: object) -> str:
     return "_".join(str(one) for one in name if one != "") if isinstance(name, tuple) else str(name)
 
 
-def _decoded_bytes(series: pd.Series[Any]) -> int:
+def _series_size_bytes(series: pd.Series[Any]) -> int:
     decoded = series.astype(object) if series.dtype == "category" else series
     return int(decoded.memory_usage(index=False, deep=True))
 
@@ -326,6 +336,6 @@ _JSON_ENCODER: Final = msgspec.json.Encoder(enc_hook=_to_json_compatible, decima
 
 def _unconvertible_error(name: str, reason: object) -> ParameterError:
     return ParameterError(
-        f"column {excerpt(name)} cannot be stored in SQLite: {excerpt(str(reason))}",
+        f"column {quote_excerpt(name)} cannot be stored in SQLite: {quote_excerpt(str(reason))}",
         "Convert the column to 64-bit integers, floats, text or bytes first.",
     )

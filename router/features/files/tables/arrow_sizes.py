@@ -16,31 +16,33 @@ from raylite.policies import limits
 VIEW_TYPE_EQUIVALENTS: Final = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
 """Maps each Arrow view type, which few compute functions support, to an equivalent type that they do support."""
 _VARIABLE_LENGTH_TYPES: Final = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
-_WORDS_PER_VIEW: Final = 4
+_UINT32_PER_BINARY_VIEW: Final = 4
 
 
 def rows_per_batch(rows: int, columns: int, size_bytes: int) -> int:
     """Return the number of rows per batch that keeps data of this shape and size within the chunk limits."""
-    by_size = limits.LOAD_CHUNK_BYTES * rows // max(1, size_bytes)
-    return max(1, min(limits.LOAD_CHUNK_VALUES // max(1, columns), by_size))
+    by_size = limits.TABLE_LOAD_CHUNK_BYTES * rows // max(1, size_bytes)
+    return max(1, min(limits.TABLE_LOAD_CHUNK_VALUES // max(1, columns), by_size))
 
 
-def bounded_slices(data: pa.RecordBatch | pa.Table) -> Iterator[pa.RecordBatch | pa.Table]:
+def split_into_bounded_slices(data: pa.RecordBatch | pa.Table) -> Iterator[pa.RecordBatch | pa.Table]:
     """Split Arrow data into slices that fit the size limits of a load chunk, and yield at least one slice."""
-    step = limits.LOAD_CHUNK_VALUES // max(1, data.num_columns)
+    step = limits.TABLE_LOAD_CHUNK_VALUES // max(1, data.num_columns)
     for start in range(0, max(1, data.num_rows), step):
         part = data.slice(start, step)
-        fitting = rows_per_batch(part.num_rows, part.num_columns, sum(map(decoded_bytes, part.columns)) // 2)
+        fitting = rows_per_batch(
+            part.num_rows, part.num_columns, sum(map(decoded_size_bytes, part.columns)) // 2
+        )
         if fitting >= part.num_rows:
             yield part
         else:  # the large values may all be in one of the slices, so each is measured again
             for offset in range(0, part.num_rows, -(-fitting // 2)):
-                yield from bounded_slices(part.slice(offset, -(-fitting // 2)))
+                yield from split_into_bounded_slices(part.slice(offset, -(-fitting // 2)))
 
 
-def decoded_bytes(column: Any) -> int:
+def decoded_size_bytes(column: Any) -> int:
     """Return the approximate size in bytes of an Arrow array's values, once repeated values are expanded."""
-    return sum(int(_value_bytes(one).sum()) for one in leaves(column))
+    return sum(int(_value_sizes_bytes(one).sum()) for one in leaf_arrays(column))
 
 
 def largest_value_bytes(leaf: Any) -> int:
@@ -48,10 +50,12 @@ def largest_value_bytes(leaf: Any) -> int:
 
     For a dictionary-encoded array, all values of its dictionary count.
     """
-    return int(_value_bytes(leaf.dictionary if pa.types.is_dictionary(leaf.type) else leaf).max(initial=0))
+    return int(
+        _value_sizes_bytes(leaf.dictionary if pa.types.is_dictionary(leaf.type) else leaf).max(initial=0)
+    )
 
 
-def leaves(column: Any) -> Iterator[Any]:
+def leaf_arrays(column: Any) -> Iterator[Any]:
     """Yield the innermost arrays of a nested array."""
     if isinstance(column, pa.ChunkedArray):
         children = column.chunks
@@ -67,23 +71,23 @@ def leaves(column: Any) -> Iterator[Any]:
         yield column
         return
     for child in children:
-        yield from leaves(child)
+        yield from leaf_arrays(child)
 
 
-def _value_bytes(array: Any) -> Any:
+def _value_sizes_bytes(array: Any) -> Any:
     """Return a NumPy array with the size in bytes of each value in an Arrow array."""
     kind, count = array.type, len(array)
     if not count:
         return np.zeros(0, np.int64)
     if pa.types.is_dictionary(kind):
-        sizes = _value_bytes(array.dictionary)
+        sizes = _value_sizes_bytes(array.dictionary)
         return sizes[array.indices.drop_null().to_numpy()]
     if pa.types.is_run_end_encoded(kind):
         runs = np.searchsorted(array.run_ends.to_numpy(), np.arange(count) + array.offset, side="right")
-        return _value_bytes(array.values[int(runs[0]) : int(runs[-1]) + 1])[runs - runs[0]]
+        return _value_sizes_bytes(array.values[int(runs[0]) : int(runs[-1]) + 1])[runs - runs[0]]
     if kind in VIEW_TYPE_EQUIVALENTS:  # a view starts with its value's length
-        words = np.frombuffer(array.buffers()[1], np.uint32, (array.offset + count) * _WORDS_PER_VIEW)
-        return words[array.offset * _WORDS_PER_VIEW :: _WORDS_PER_VIEW]
+        words = np.frombuffer(array.buffers()[1], np.uint32, (array.offset + count) * _UINT32_PER_BINARY_VIEW)
+        return words[array.offset * _UINT32_PER_BINARY_VIEW :: _UINT32_PER_BINARY_VIEW]
     if kind in _VARIABLE_LENGTH_TYPES:
         word = np.int64 if kind in (pa.large_string(), pa.large_binary()) else np.int32
         return np.diff(np.frombuffer(array.buffers()[1], word, array.offset + count + 1)[array.offset :])

@@ -10,14 +10,14 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.policies.features.table_load import Chunk, ColumnType, fold
+from raylite.policies.features.table_load import ColumnType, RowChunk, casefold_identifier
 from raylite.policies.query import Value
 from raylite.router.features.files.tables.conversion import ColumnConverter
 from raylite.router.features.files.tables.options import (
     NEW_COLUMN_TYPES,
     ReadOptions,
     TargetType,
-    excerpt,
+    quote_excerpt,
 )
 from raylite.router.features.files.tables.target import TargetTable, check_column_names, format_name_list
 
@@ -26,7 +26,7 @@ MAX_EXACT_INTEGER: Final = 1 << 53
 INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 BLOB_PREFIX: Final = "\\x"
 """The prefix of a BLOB's hexadecimal digits in text formats, as in PostgreSQL."""
-_ENCODED_BYTES: Final = 4 * limits.LOAD_CHUNK_BYTES
+_MAX_ENCODED_CHUNK_BYTES: Final = 4 * limits.TABLE_LOAD_CHUNK_BYTES
 
 
 class ValueKinds(enum.Flag):
@@ -71,24 +71,24 @@ _KIND_BY_PYTHON_TYPE: Final = {
     str: ValueKinds.TEXT,
     bytes: ValueKinds.BLOB,
 }
-PLAIN_TYPES: Final = frozenset({*_KIND_BY_PYTHON_TYPE, type(None)})
+SQLITE_VALUE_TYPES: Final = frozenset({*_KIND_BY_PYTHON_TYPE, type(None)})
 
 
 class ColumnValues(msgspec.Struct, frozen=True):
     """The values of one column in a batch.
 
     Attributes:
-        decimal: The decimal separator of numbers that are still text, if the source has found it out.
-        absent: The positions of the rows that get the column's default. Their values are None.
+        decimal_separator: The decimal separator of numbers that are still text, if the source has found it out.
+        default_value_positions: The positions of the rows that get the column's default. Their values are None.
     """
 
-    kinds: ValueKinds
+    value_kinds: ValueKinds
     values: Sequence[Value]
-    decimal: str | None = None
-    absent: Sequence[int] = ()
+    decimal_separator: str | None = None
+    default_value_positions: Sequence[int] = ()
 
     @classmethod
-    def of(cls, values: Sequence[Value]) -> ColumnValues:
+    def from_values(cls, values: Sequence[Value]) -> ColumnValues:
         """Build a column from SQLite values, and record which storage classes occur among them."""
         kinds, types = ValueKinds.NONE, set(map(type, values))
         for python_type in types:
@@ -97,9 +97,9 @@ class ColumnValues(msgspec.Struct, frozen=True):
             kinds |= ValueKinds.LARGE
         return cls(kinds, values)
 
-    def has_nul(self) -> bool:
+    def has_nul_character(self) -> bool:
         """Return whether any text value of the column contains a NUL character."""
-        return ValueKinds.TEXT in self.kinds and "\0" in "".join(
+        return ValueKinds.TEXT in self.value_kinds and "\0" in "".join(
             [one for one in self.values if type(one) is str]
         )
 
@@ -113,95 +113,110 @@ class RowEncoder:
 
     Attributes:
         rows: The number of rows so far.
-        kinds: The kinds of values in each column so far.
+        value_kinds_by_column: The kinds of values in each column so far.
     """
 
     def __init__(self, target: TargetTable, options: ReadOptions | None = None) -> None:
-        self.target, self._options = target, options or ReadOptions()
+        self.target_table, self._options = target, options or ReadOptions()
         self._converters: dict[str, ColumnConverter | None] = {}
         self.rows = 0
-        self.kinds: dict[str, ValueKinds] = {}
+        self.value_kinds_by_column: dict[str, ValueKinds] = {}
         self._columns_with_nul: set[str] = set()
 
     @property
-    def notes(self) -> dict[str, str]:
+    def user_notes(self) -> dict[str, str]:
         """The warnings for the user about the values that were encoded so far, as a dict.
 
         Warnings that differ only in their example value have the same key.
         """
         converters = [one for one in self._converters.values() if one]
-        notes = {f"{one.name} {kind}": note for one in converters for kind, note in one.notes.items()}
-        for name, kinds in self.kinds.items():
+        notes = {f"{one.name} {kind}": note for one in converters for kind, note in one.user_notes.items()}
+        for name, kinds in self.value_kinds_by_column.items():
             if ValueKinds.TEXT in kinds and kinds & (ValueKinds.INTEGER | ValueKinds.REAL):
-                notes[f"{name} mixed"] = f"Column {excerpt(name)} has both numbers and text."
+                notes[f"{name} mixed"] = f"Column {quote_excerpt(name)} has both numbers and text."
             if name in self._columns_with_nul:
                 notes[f"{name} NUL"] = (
-                    f"Column {excerpt(name)} has text with a NUL character, where SQLite's text functions stop."
+                    f"Column {quote_excerpt(name)} has text with a NUL character, where SQLite's text functions stop."
                 )
         return notes
 
     def encode(self, batch: ColumnBatch) -> Iterator[bytes]:
-        """Yield encoded `Chunk`s of bounded size. Raise `ParameterError` for a value that does not fit its column."""
+        """Yield encoded `RowChunk`s of bounded size.
+
+        Raise `ParameterError` for a value that does not fit its column.
+        """
         batch = {name: self._convert_column(name, column) for name, column in batch.items()}
-        self.declare_columns({name: column.kinds for name, column in batch.items()})
-        self._columns_with_nul.update(name for name, column in batch.items() if column.has_nul())
-        taken = {name: column for name, column in batch.items() if self.target.takes(name)}
+        self.declare_columns({name: column.value_kinds for name, column in batch.items()})
+        self._columns_with_nul.update(name for name, column in batch.items() if column.has_nul_character())
+        taken = {name: column for name, column in batch.items() if self.target_table.should_load_column(name)}
         if batch and not taken:
-            raise ParameterError(f"the source has only generated columns of {excerpt(self.target.table)}")
+            raise ParameterError(
+                f"the source has only generated columns of {quote_excerpt(self.target_table.table_name)}"
+            )
         values: list[Value] = [None] * sum(len(column.values) for column in taken.values())
         absent: list[int] = []
         for position, column in enumerate(taken.values()):
             values[position :: len(taken)] = column.values
-            absent += [row * len(taken) + position for row in column.absent]
+            absent += [row * len(taken) + position for row in column.default_value_positions]
         if values:
             yield from self._encode_chunks(tuple(taken), values, absent)
 
     def declare_columns(self, kinds: Mapping[str, ValueKinds]) -> None:
         """Register the source's columns, and add to the kinds of values that were seen in each."""
-        if new := [name for name in kinds if name not in self.kinds]:
-            check_column_names([*self.kinds, *new])
+        if new := [name for name in kinds if name not in self.value_kinds_by_column]:
+            check_column_names([*self.value_kinds_by_column, *new])
         for name, found in kinds.items():
-            self.kinds[name] = self.kinds.get(name, ValueKinds.NONE) | found
+            self.value_kinds_by_column[name] = self.value_kinds_by_column.get(name, ValueKinds.NONE) | found
 
     def column_types(self) -> dict[str, ColumnType]:
         """Return the type of each column for a new table.
 
         Raise `ParameterError` if there are no columns, or if the `types` option names an unknown column.
         """
-        if not self.kinds and not self.target.columns:
+        if not self.value_kinds_by_column and not self.target_table.columns:
             raise ParameterError(
-                f"cannot create table {excerpt(self.target.table)}, because the source has no columns",
+                f"cannot create table {quote_excerpt(self.target_table.table_name)}, because the source has no columns",
                 "Create the table first if the source can be empty.",
             )
-        known = {*map(fold, self.kinds), *self.target.columns}
+        known = {*map(casefold_identifier, self.value_kinds_by_column), *self.target_table.columns}
         for name in self._options.types:
-            if fold(name) not in known:
+            if casefold_identifier(name) not in known:
                 raise ParameterError(
-                    f"a type was given for {excerpt(name)}, "
-                    f"but the source's columns are {format_name_list([*self.kinds])}"
+                    f"a type was given for {quote_excerpt(name)}, "
+                    f"but the source's columns are {format_name_list([*self.value_kinds_by_column])}"
                 )
         return {
-            name: NEW_COLUMN_TYPES[chosen] if (chosen := self._options.type_of(name)) else kinds.column_type
-            for name, kinds in self.kinds.items()
-            if self.target.takes(name)
+            name: NEW_COLUMN_TYPES[chosen]
+            if (chosen := self._options.requested_column_type(name))
+            else kinds.column_type
+            for name, kinds in self.value_kinds_by_column.items()
+            if self.target_table.should_load_column(name)
         }
 
     def _convert_column(self, name: str, column: ColumnValues) -> ColumnValues:
         if name not in self._converters:
             check_column_names([name])
-            wanted = self.target.wanted(name, self._options) if self.target.takes(name) else None
+            wanted = (
+                self.target_table.target_type_for(name, self._options)
+                if self.target_table.should_load_column(name)
+                else None
+            )
             self._converters[name] = ColumnConverter(name, wanted) if wanted else None
         converter = self._converters[name]
-        if converter is None or column.kinds in _KINDS_WITHOUT_CONVERSION.get(
-            converter.wanted, ValueKinds.NONE
+        if converter is None or column.value_kinds in _KINDS_WITHOUT_CONVERSION.get(
+            converter.target_type, ValueKinds.NONE
         ):
             return column
-        decimal = column.decimal or self._options.decimal
+        decimal = column.decimal_separator or self._options.decimal
         values = converter.convert(column.values, self.rows + 1, decimal)
         return (
             column
             if values is column.values
-            else ColumnValues(ColumnValues.of(values).kinds, values, absent=column.absent)
+            else ColumnValues(
+                ColumnValues.from_values(values).value_kinds,
+                values,
+                default_value_positions=column.default_value_positions,
+            )
         )
 
     def _encode_chunks(
@@ -209,10 +224,10 @@ class RowEncoder:
     ) -> Iterator[bytes]:
         rows = len(values) // len(columns)
         try:
-            encoded: bytes | None = msgspec.msgpack.encode(Chunk(columns, values, absent))
+            encoded: bytes | None = msgspec.msgpack.encode(RowChunk(columns, values, absent))
         except UnicodeEncodeError:
             encoded = None  # the halves find the row
-        if rows > 1 and (encoded is None or len(encoded) > _ENCODED_BYTES):
+        if rows > 1 and (encoded is None or len(encoded) > _MAX_ENCODED_CHUNK_BYTES):
             del encoded
             middle = rows // 2 * len(columns)
             yield from self._encode_chunks(columns, values[:middle], [at for at in absent if at < middle])

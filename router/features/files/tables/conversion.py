@@ -19,8 +19,8 @@ import msgspec
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Value
 from raylite.router.features.files.tables import notation
-from raylite.router.features.files.tables.notes import date_note
-from raylite.router.features.files.tables.options import TargetType, excerpt, format_type_option
+from raylite.router.features.files.tables.notes import non_iso_date_warning
+from raylite.router.features.files.tables.options import TargetType, format_type_option, quote_excerpt
 
 _BOOLEAN_WORDS: Final = {
     **dict.fromkeys(("1", "1.0", "true", "t", "yes", "y", "on"), 1),
@@ -38,19 +38,19 @@ _COMMON_BOOLEAN_VALUES: Final[dict[Value, int | None]] = {
 }
 """Maps the common inputs for a BOOLEAN column to 1, 0 or NULL, so that they need no parsing."""
 _MISSING_NUMBER_PATTERN: Final = re.compile(notation.MISSING_NUMBER_PATTERN)
-_NUMBER_PATTERN_BY_DECIMAL: Final = {
+_NUMBER_PATTERN_BY_DECIMAL_SEPARATOR: Final = {
     None: re.compile(notation.number_pattern(".", grouped=False), re.ASCII),
     ".": re.compile(notation.number_pattern("."), re.ASCII),
     ",": re.compile(notation.number_pattern(","), re.ASCII),
 }
-_SEPARATOR_TRANSLATIONS: Final = {
+_NUMBER_CLEANUP_TABLE_BY_SEPARATOR: Final = {
     ".": str.maketrans("", "", f",{notation.THOUSANDS_SEPARATORS}"),
     ",": str.maketrans(",", ".", f".{notation.THOUSANDS_SEPARATORS}"),
 }
-_LEADING_ZERO: Final = re.compile(r"[-+]?0\d")
+_LEADING_ZERO_PATTERN: Final = re.compile(r"[-+]?0\d")
 _SQLITE_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\s*", re.ASCII)
 """Matches the text that SQLite converts to a number in a column with NUMERIC affinity."""
-_INTEGER_LIMIT: Final = 1 << 63
+_INT64_LIMIT: Final = 1 << 63
 _INT64_DIGITS: Final = 19
 _decode_vector: Final = msgspec.json.Decoder(list[float]).decode
 
@@ -63,14 +63,14 @@ class ColumnConverter:
     """Converts the source values of one column to the type of the target table's column.
 
     Attributes:
-        notes: The first note of each kind about a value that was changed, or that is stored with another type.
+        user_notes: The first note of each kind about a value that was changed, or that is stored with another type.
     """
 
     def __init__(self, name: str, wanted: TargetType) -> None:
-        self.name, self.wanted = name, wanted
+        self.name, self.target_type = name, wanted
         self._decimal_separator: str | None = None
-        self.notes: dict[str, str] = {}
-        self._vector_bytes = 0
+        self.user_notes: dict[str, str] = {}
+        self._vector_size_bytes = 0
 
     def convert(self, values: Sequence[Value], first_row: int, decimal: str | None) -> Sequence[Value]:
         """Convert values to the column's type. Raise `ParameterError` for the first one that does not fit.
@@ -78,12 +78,12 @@ class ColumnConverter:
         Without a `decimal` separator, a number in a text must be written as in SQL.
         """
         self._decimal_separator = decimal
-        if self.wanted is TargetType.OTHER:  # SQLite does this conversion
-            self._note_dates_and_numeric_text(values)
+        if self.target_type is TargetType.OTHER:  # SQLite does this conversion
+            self._warn_about_dates_and_numeric_text(values)
             return values
-        if self.wanted is TargetType.BOOLEAN and _COMMON_BOOLEAN_VALUES.keys() >= set(values):
+        if self.target_type is TargetType.BOOLEAN and _COMMON_BOOLEAN_VALUES.keys() >= set(values):
             return [_COMMON_BOOLEAN_VALUES[one] for one in values]
-        convert, converted = _CONVERSIONS[self.wanted], list[Value]()
+        convert, converted = _CONVERTER_BY_TARGET_TYPE[self.target_type], list[Value]()
         for value in values:
             try:
                 is_nan = isinstance(value, float) and math.isnan(value)
@@ -91,17 +91,17 @@ class ColumnConverter:
             except _TypeMismatchError as misfit:
                 reason, *advice = misfit.args
                 found = f"row {first_row + len(converted)} has {_value_for_message(value)}, which {reason}"
-                raise type_mismatch_error(self.name, self.wanted, found, *advice) from None
+                raise type_mismatch_error(self.name, self.target_type, found, *advice) from None
         return converted
 
     def _to_integer(self, value: float | str | bytes) -> Value:
         number = self._parse_number(value)
         if number is None or isinstance(number, int):
             return number
-        if not -_INTEGER_LIMIT <= number < _INTEGER_LIMIT:
+        if not -_INT64_LIMIT <= number < _INT64_LIMIT:
             raise _TypeMismatchError("is beyond 64 bits")
         if number != int(number):
-            raise _TypeMismatchError("has a fraction", self._decimal_advice(value))
+            raise _TypeMismatchError("has a fraction", self._decimal_separator_advice(value))
         return int(number)
 
     def _to_real(self, value: float | str | bytes) -> Value:
@@ -112,12 +112,14 @@ class ColumnConverter:
         number = self._parse_number(value)
         if not isinstance(number, Decimal):
             return number
-        is_integer = -_INTEGER_LIMIT <= number < _INTEGER_LIMIT and number == int(number)
+        is_integer = -_INT64_LIMIT <= number < _INT64_LIMIT and number == int(number)
         return int(number) if is_integer else self._round_to_real(number, value)
 
     def _to_boolean(self, value: float | str | bytes) -> Value:
         if isinstance(value, str):
-            if (truth := _BOOLEAN_WORDS.get(value.strip().lower())) is not None or self._is_missing(value):
+            if (
+                truth := _BOOLEAN_WORDS.get(value.strip().lower())
+            ) is not None or self._is_missing_value_marker(value):
                 return truth
         elif not isinstance(value, bytes) and value in (0, 1):
             return int(value)
@@ -125,10 +127,10 @@ class ColumnConverter:
 
     def _to_text(self, value: float | str | bytes) -> Value:
         if isinstance(value, bytes):
-            self._note("is TEXT, but has BLOBs such as {}, which were stored as they are.", value)
+            self._add_user_note("is TEXT, but has BLOBs such as {}, which were stored as they are.", value)
             return value
         if isinstance(value, float):
-            self._note("is TEXT, so floating-point numbers such as {} were stored as text.", value)
+            self._add_user_note("is TEXT, so floating-point numbers such as {} were stored as text.", value)
         return str(value)
 
     def _to_blob(self, value: float | str | bytes) -> Value:
@@ -139,37 +141,39 @@ class ColumnConverter:
                 advice = f"To store float32 vectors, pass {format_type_option(self.name, 'VECTOR')}."
                 raise _TypeMismatchError("is a list of numbers", advice)
         if not isinstance(value, bytes):
-            self._note("is BLOB, but has other values such as {}, which were stored as they are.", value)
+            self._add_user_note(
+                "is BLOB, but has other values such as {}, which were stored as they are.", value
+            )
         return value
 
     def _to_vector(self, value: float | str | bytes) -> Value:
         blob = notation.parse_hex_blob(value) if isinstance(value, str) else value
         if isinstance(value, str) and blob is None:
-            if self._is_missing(value):
+            if self._is_missing_value_marker(value):
                 return None
             if elements := _json_array_numbers(value):
                 try:
                     blob = struct.pack(f"<{len(elements)}f", *elements)
                 except OverflowError:
                     raise _TypeMismatchError("has a number that is too large for float32") from None
-                self._note("has lists such as {}, which were stored as float32 vectors.", value)
+                self._add_user_note("has lists such as {}, which were stored as float32 vectors.", value)
         if not isinstance(blob, bytes) or not blob or len(blob) % 4:
             raise _TypeMismatchError("is not a list of numbers")
-        self._vector_bytes = self._vector_bytes or len(blob)
-        if len(blob) != self._vector_bytes:
+        self._vector_size_bytes = self._vector_size_bytes or len(blob)
+        if len(blob) != self._vector_size_bytes:
             raise _TypeMismatchError(
-                f"has {len(blob) // 4} elements, not {self._vector_bytes // 4} as earlier rows"
+                f"has {len(blob) // 4} elements, not {self._vector_size_bytes // 4} as earlier rows"
             )
         return blob
 
-    def _note_dates_and_numeric_text(self, values: Sequence[Value]) -> None:
+    def _warn_about_dates_and_numeric_text(self, values: Sequence[Value]) -> None:
         texts = dict.fromkeys([one for one in values if type(one) is str])
-        if note := date_note(self.name, next(iter(texts), "")):
-            self.notes.setdefault("date", note)
+        if note := non_iso_date_warning(self.name, next(iter(texts), "")):
+            self.user_notes.setdefault("date", note)
         if changed := next(
             filterfalse(_survives_numeric_conversion, filter(_SQLITE_NUMBER_PATTERN.fullmatch, texts)), ""
         ):
-            self._note("has a type for which SQLite stores text such as {} as a number.", changed)
+            self._add_user_note("has a type for which SQLite stores text such as {} as a number.", changed)
 
     def _parse_number(self, value: float | str | bytes) -> int | float | Decimal | None:
         """Parse a value as an exact number. Return None for a missing-value marker, such as NA."""
@@ -178,42 +182,46 @@ class ColumnConverter:
         if not isinstance(value, str):
             return value
         text = value.strip().replace("\N{MINUS SIGN}", "-")
-        if not _NUMBER_PATTERN_BY_DECIMAL[self._decimal_separator].fullmatch(text):
-            if self._is_missing(text):
+        if not _NUMBER_PATTERN_BY_DECIMAL_SEPARATOR[self._decimal_separator].fullmatch(text):
+            if self._is_missing_value_marker(text):
                 return None
-            raise _TypeMismatchError("is not a number", self._decimal_advice(text))
-        if _LEADING_ZERO.match(text):
-            self._note("is numeric, so numbers such as {} lost their leading zeros.", value)
+            raise _TypeMismatchError("is not a number", self._decimal_separator_advice(text))
+        if _LEADING_ZERO_PATTERN.match(text):
+            self._add_user_note("is numeric, so numbers such as {} lost their leading zeros.", value)
         if self._decimal_separator:
-            text = text.translate(_SEPARATOR_TRANSLATIONS[self._decimal_separator])
+            text = text.translate(_NUMBER_CLEANUP_TABLE_BY_SEPARATOR[self._decimal_separator])
         return int(text) if len(text) < _INT64_DIGITS and text.isdigit() else Decimal(text)
 
     def _round_to_real(self, number: float | Decimal, value: Value) -> float:
         real = float(number)
         is_whole = not isinstance(number, Decimal) or number.as_tuple().exponent == 0
         if real != number and (is_whole or notation.loses_digits_as_real(str(number))):
-            self.notes.setdefault("rounded", rounding_note(self.name, str(value)))
+            self.user_notes.setdefault("rounded", rounding_warning_text(self.name, str(value)))
         return real
 
-    def _is_missing(self, text: str) -> bool:
+    def _is_missing_value_marker(self, text: str) -> bool:
         if is_missing := _MISSING_NUMBER_PATTERN.fullmatch(text.strip()) is not None:
-            self._note("has NULL in place of {} or a similar marker.", text)
+            self._add_user_note("has NULL in place of {} or a similar marker.", text)
         return is_missing
 
-    def _decimal_advice(self, value: Value) -> str:
+    def _decimal_separator_advice(self, value: Value) -> str:
         could_help = isinstance(value, str) and any(
             pattern.fullmatch(value)
-            for decimal, pattern in _NUMBER_PATTERN_BY_DECIMAL.items()
+            for decimal, pattern in _NUMBER_PATTERN_BY_DECIMAL_SEPARATOR.items()
             if decimal not in (None, self._decimal_separator)
         )
-        return notation.SET_DECIMAL_ADVICE if could_help else ""
+        return notation.SET_DECIMAL_SEPARATOR_ADVICE if could_help else ""
 
-    def _note(self, template: str, value: Value) -> None:
-        if template not in self.notes:
-            self.notes[template] = f"Column {excerpt(self.name)} {template.format(_value_for_message(value))}"
+    def _add_user_note(self, template: str, value: Value) -> None:
+        if template not in self.user_notes:
+            self.user_notes[template] = (
+                f"Column {quote_excerpt(self.name)} {template.format(_value_for_message(value))}"
+            )
 
 
-_CONVERSIONS: Final[dict[TargetType, Callable[[ColumnConverter, float | str | bytes], Value]]] = {
+_CONVERTER_BY_TARGET_TYPE: Final[
+    dict[TargetType, Callable[[ColumnConverter, float | str | bytes], Value]]
+] = {
     TargetType.INTEGER: ColumnConverter._to_integer,
     TargetType.REAL: ColumnConverter._to_real,
     TargetType.NUMERIC: ColumnConverter._to_numeric,
@@ -227,15 +235,15 @@ _CONVERSIONS: Final[dict[TargetType, Callable[[ColumnConverter, float | str | by
 def type_mismatch_error(name: str, wanted: TargetType, found: str, advice: str = "") -> ParameterError:
     """Return the error for a value that does not fit its column. `found` names the row, the value and the reason."""
     return ParameterError(
-        f"column {excerpt(name)} is {wanted}, but {found}",
+        f"column {quote_excerpt(name)} is {wanted}, but {found}",
         advice or f"Correct the value, or load the column as text with {format_type_option(name, 'TEXT')}.",
     )
 
 
-def rounding_note(name: str, number: str) -> str:
+def rounding_warning_text(name: str, number: str) -> str:
     """Return the warning that a column has numbers with more digits than a REAL can keep."""
     return (
-        f"Column {excerpt(name)} has numbers such as {excerpt(number)}, "
+        f"Column {quote_excerpt(name)} has numbers such as {quote_excerpt(number)}, "
         "which were rounded to a REAL of about 16 digits. "
         f"To keep all digits, use a TEXT column, which {format_type_option(name, 'TEXT')} creates."
     )
@@ -259,4 +267,4 @@ def _survives_numeric_conversion(text: str) -> bool:
 def _value_for_message(value: Value) -> str:
     if isinstance(value, bytes):
         return f"X'{value[:16].hex()}'" + "..." * (len(value) > 16)
-    return excerpt(value) if isinstance(value, str) else repr(value)
+    return quote_excerpt(value) if isinstance(value, str) else repr(value)

@@ -14,9 +14,9 @@ from raylite.router.features.files.tables import csv_header, csv_layout
 from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.csv_cells import CellReader, LineReader
 from raylite.router.features.files.tables.csv_layout import CsvLayout
-from raylite.router.features.files.tables.csv_separators import choose_notations
+from raylite.router.features.files.tables.csv_separators import choose_number_formats
 from raylite.router.features.files.tables.csv_types import ColumnProfile
-from raylite.router.features.files.tables.options import ReadOptions, TargetType, excerpt
+from raylite.router.features.files.tables.options import ReadOptions, TargetType, quote_excerpt
 from raylite.router.features.files.tables.target import (
     TargetTable,
     check_column_count,
@@ -34,9 +34,9 @@ class CsvSource:
     """
 
     def __init__(self, file: TextFile, target: TargetTable, options: ReadOptions, notes: list[str]) -> None:
-        self._file, self._target, self._options, self._notes = file, target, options, notes
+        self._file, self._target_table, self._options, self._user_notes = file, target, options, notes
 
-    def batches(
+    def read_batches(
         self, usual_delimiter: str, scratch: Path, report: Callable[[Step], None]
     ) -> Iterator[ColumnBatch]:
         """Yield the file's rows as batches of typed columns. `scratch` is the path for the temporary file."""
@@ -44,28 +44,31 @@ class CsvSource:
         with self._file.open() as text:
             reader = CellReader(LineReader(text, self._file.name), layout)
             if self._options.header:
-                names = self._names(reader.header(), layout)
+                names = self._column_names(reader.read_header(), layout)
             else:
-                names = csv_header.positional_names(layout.width, self._target, self._file.name)
+                names = csv_header.names_for_headerless_file(
+                    layout.column_count, self._target_table, self._file.name
+                )
             check_column_names(names)
             columns = [ColumnProfile(name, self._target_type(name), self._options.decimal) for name in names]
-            last_row = _profile_and_spool_cells(reader, columns, scratch, self._file.report)
-        self._notes += choose_notations(columns, layout.delimiter, self._options.decimal)
+            last_row = _profile_and_store_cells(reader, columns, scratch, self._file.report_progress)
+        self._user_notes += choose_number_formats(columns, layout.delimiter, self._options.decimal)
         if quoted := [names[at] for at in sorted(reader.quoted_columns)]:
-            line = reader.first_multiline_row_line
+            line = reader.first_multiline_row_line_number
             joined = f", and they join line {line} with the next" if line else ""
-            self._notes.append(
+            self._user_notes.append(
                 f"Quotes were removed from fields of {format_name_list(quoted)}{joined}. "
                 "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
             )
         if reader.empty_row_count:
-            self._notes.append(f"Empty rows were skipped: {reader.empty_row_count:,}.")
-        self._notes += csv_header.total_row_notes(last_row)
-        yield {column.name: column.convert(pa.nulls(0, pa.string())) for column in columns}
+            self._user_notes.append(f"Empty rows were skipped: {reader.empty_row_count:,}.")
+        self._user_notes += csv_header.warnings_about_totals_row(last_row)
+        yield {column.name: column.convert_cells(pa.nulls(0, pa.string())) for column in columns}
         with pa.OSFile(str(scratch), "rb") as source:
             for block in pa.ipc.open_stream(source):
                 yield {
-                    one.name: one.convert(cells) for one, cells in zip(columns, block.columns, strict=True)
+                    one.name: one.convert_cells(cells)
+                    for one, cells in zip(columns, block.columns, strict=True)
                 }
                 report(Step("converting", source.tell(), source.size()))
         scratch.unlink()
@@ -74,39 +77,45 @@ class CsvSource:
         skipped = self._options.skip_lines or 0
         with self._file.open() as text:
             lines = LineReader(text, self._file.name)
-            lines.skip(skipped)
-            sample = lines.sample()
+            lines.skip_lines(skipped)
+            sample = lines.read_sample_lines()
         if self._options.skip_lines is None and self._options.delimiter is None:
-            csv_header.refuse_printed_table(sample, self._file.name)
-        layout = csv_layout.detect_layout(sample, skipped, self._options, usual_delimiter, self._target)
-        if not layout.width:
+            csv_header.reject_cli_table_output(sample, self._file.name)
+        layout = csv_layout.detect_layout(sample, skipped, self._options, usual_delimiter, self._target_table)
+        if not layout.column_count:
             raise ParameterError(
                 f"there is nothing to load, because {self._file.name} has no header or rows"
                 + (f" after line {skipped}" if skipped else "")
             )
-        check_column_count(layout.width)
-        if layout.rival:
-            self._notes.append(
-                f"Fields were split at {layout.delimiter!r}, although {layout.rival!r} also fits the first rows. "
+        check_column_count(layout.column_count)
+        if layout.alternative_delimiter:
+            self._user_notes.append(
+                f"Fields were split at {layout.delimiter!r}, although "
+                f"{layout.alternative_delimiter!r} also fits the first rows. "
                 "Set the delimiter with `delimiter=` or `--delimiter`."
             )
-        if title := "".join(sample[: layout.title_lines - skipped]).strip():
-            self._notes.append(
-                f"The table starts in line {layout.title_lines + 1}. The text above it was skipped: {excerpt(title)}."
+        if title := "".join(sample[: layout.lines_before_table - skipped]).strip():
+            self._user_notes.append(
+                f"The table starts in line {layout.lines_before_table + 1}. The text "
+                f"above it was skipped: {quote_excerpt(title)}."
             )
         return layout
 
-    def _names(self, header: Sequence[str], layout: CsvLayout) -> list[str]:
+    def _column_names(self, header: Sequence[str], layout: CsvLayout) -> list[str]:
         """Return a distinct name for each column."""
-        if self._options.skip_lines is None and not self._target.column(header[0].strip()):
-            self._notes += csv_header.check(layout, self._file.name)
-        return csv_header.column_names(header, self._target, self._notes)
+        if self._options.skip_lines is None and not self._target_table.column(header[0].strip()):
+            self._user_notes += csv_header.check_header_is_not_data(layout, self._file.name)
+        return csv_header.column_names(header, self._target_table, self._user_notes)
 
     def _target_type(self, name: str) -> TargetType | None:
-        return self._target.wanted(name, self._options) if self._target.takes(name) else TargetType.TEXT
+        return (
+            self._target_table.target_type_for(name, self._options)
+            if self._target_table.should_load_column(name)
+            else TargetType.TEXT
+        )
 
 
-def _profile_and_spool_cells(
+def _profile_and_store_cells(
     reader: CellReader, columns: Sequence[ColumnProfile], path: Path, report: Callable[[], None]
 ) -> list[str]:
     """Pass every cell to its `ColumnProfile`, and store the cells in a temporary file. Return the last row."""
@@ -116,9 +125,9 @@ def _profile_and_spool_cells(
         sink = pa.OSFile(str(path), "wb")
     with sink:
         writer = pa.ipc.new_stream(sink, schema)
-        for block in reader.blocks():
+        for block in reader.read_row_blocks():
             for column, cells in zip(columns, block, strict=True):
-                column.observe(cells)
+                column.observe_cells(cells)
             with translate_file_errors(path):  # an OSError of the reader is about the user's file instead
                 writer.write_batch(pa.RecordBatch.from_arrays(block, schema=schema))
             report()

@@ -14,12 +14,12 @@ import pyarrow.csv
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.tables.csv_layout import CsvError, CsvLayout
-from raylite.router.features.files.tables.options import excerpt
-from raylite.router.features.files.tables.text_files import check_empty_rows
+from raylite.router.features.files.tables.options import quote_excerpt
+from raylite.router.features.files.tables.text_files import check_empty_row_limit
 
 _SAMPLE_CHARACTERS: Final = 64 << 10
-_BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
-_BLOCK_COLUMNS: Final = 200
+_BLOCK_CHARACTERS: Final = limits.TABLE_LOAD_CHUNK_BYTES // 2
+_COLUMNS_PER_BLOCK_SIZE_STEP: Final = 200
 """A block of CSV text grows by `_BLOCK_CHARACTERS` for every this many columns in the file.
 
 Wide files need larger blocks, because each column of a block has a fixed cost.
@@ -29,7 +29,7 @@ _QUOTING_ADVICE: Final = (
     'Enclose a field that contains a quote in quotes, and double the quote: "5"" disk". '
     "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
 )
-_SINGLE_LINES: Final = 100
+_MAX_LINES_READ_INDIVIDUALLY: Final = 100
 """The maximum number of lines to read one by one when a quoted field continues past the end of a block.
 
 The rest is read in blocks.
@@ -40,36 +40,38 @@ class LineReader:
     """Reads a text file by single lines or by blocks of lines. `name` is the file's name in error messages."""
 
     def __init__(self, text: TextIO, name: str) -> None:
-        self._text, self.name = text, name
-        self._unread = io.StringIO(newline="")
+        self._text_stream, self.name = text, name
+        self._pushback_buffer = io.StringIO(newline="")
 
-    def skip(self, count: int) -> None:
+    def skip_lines(self, count: int) -> None:
         """Read and discard the next `count` lines."""
         for _ in islice(iter(self.next_line, ""), count):
             pass
 
-    def sample(self) -> list[str]:
+    def read_sample_lines(self) -> list[str]:
         """Read the first lines of the text, from which its layout is detected."""
         return _LINE_PATTERN.findall(self.next_block(_SAMPLE_CHARACTERS))
 
     def next_block(self, characters: int) -> str:
         """Read whole lines with a total length of about `characters`. Return "" at the end of the file."""
-        return (self._unread.read(characters) or self._text.read(characters)) + self.next_line()
+        return (
+            self._pushback_buffer.read(characters) or self._text_stream.read(characters)
+        ) + self.next_line()
 
-    def next_without_quote(self) -> str:
+    def next_lines_without_quotes(self) -> str:
         """Read a block of lines that contain no quote, or else the next single line."""
-        if line := self._unread.readline():
+        if line := self._pushback_buffer.readline():
             return line
         block = self.next_block(_SAMPLE_CHARACTERS)
         if (quote := block.find('"')) < 0:
             return block
         end = 1 + max(block.rfind("\n", 0, quote), block.rfind("\r", 0, quote))
-        self._unread = io.StringIO(block[end:], newline="")
+        self._pushback_buffer = io.StringIO(block[end:], newline="")
         return block[:end] or self.next_line()
 
     def next_line(self) -> str:
         """Read a line, or "" at the end."""
-        line = self._unread.readline() or self._text.readline(limits.ROW_BYTES + 1)
+        line = self._pushback_buffer.readline() or self._text_stream.readline(limits.ROW_BYTES + 1)
         if len(line) > limits.ROW_BYTES:
             advice = "Check that the file is a CSV file."
             raise LimitExceeded(f"a line of {self.name}", len(line), limits.ROW_BYTES, "characters", advice)
@@ -82,47 +84,56 @@ class CellReader:
     Attributes:
         empty_row_count: The number of rows so far that were skipped because all their cells are empty.
         quoted_columns: The positions of the columns with a field in quotes, if the layout's quoting is a guess.
-        first_multiline_row_line: The first line of the first row that has several lines, or 0.
+        first_multiline_row_line_number: The first line of the first row that has several lines, or 0.
     """
 
     def __init__(self, lines: LineReader, layout: CsvLayout) -> None:
-        self._lines, self._layout = lines, layout
-        self._lines_consumed = layout.title_lines
+        self._line_reader, self._layout = lines, layout
+        self._lines_consumed = layout.lines_before_table
         self._is_every_field_quoted = False
-        self._parses_quotes, self._tracks_quoted_columns = layout.quotes is not False, layout.quotes is None
-        self.empty_row_count = self.first_multiline_row_line = self._rows = 0
+        self._parses_quotes, self._tracks_quoted_columns = (
+            layout.uses_quotes is not False,
+            layout.uses_quotes is None,
+        )
+        self.empty_row_count = self.first_multiline_row_line_number = self._row_count = 0
         self.quoted_columns: set[int] = set()
         delimiter = re.escape(layout.delimiter)
         self._empty_row_pattern = re.compile(rf"\n(?>(?:[^\S\n]|{delimiter})*)\n")
-        self._blank_deletion_table = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
-        lines.skip(layout.title_lines)
+        self._strip_blanks_translation = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
+        lines.skip_lines(layout.lines_before_table)
 
-    def header(self) -> list[str]:
+    def read_header(self) -> list[str]:
         """Read the names of the columns."""
-        for cells, text, _ in self._parse([self._lines.next_line()]):
+        for cells, text, _ in self._parse_lines([self._line_reader.next_line()]):
             quoted = self._find_quoted_cells(cells, text)
-            self._is_every_field_quoted = all(quoted[: self._layout.width])
+            self._is_every_field_quoted = all(quoted[: self._layout.column_count])
             self._tracks_quoted_columns = self._tracks_quoted_columns and not any(quoted)
-            return cells[: self._layout.width]
+            return cells[: self._layout.column_count]
         return []
 
-    def blocks(self) -> Iterator[list[Any]]:
+    def read_row_blocks(self) -> Iterator[list[Any]]:
         """Yield the rows as one Arrow array of text for each column."""
-        while block := self._lines.next_block(_BLOCK_CHARACTERS * (1 + self._layout.width // _BLOCK_COLUMNS)):
+        while block := self._line_reader.next_block(
+            _BLOCK_CHARACTERS * (1 + self._layout.column_count // _COLUMNS_PER_BLOCK_SIZE_STEP)
+        ):
             columns = [] if self._skip_blank_block(block) else self._parse_with_arrow(block)
             if columns is None:
                 rows = [
-                    row for parsed in self._parse(_LINE_PATTERN.findall(block)) if (row := self._row(*parsed))
+                    row
+                    for parsed in self._parse_lines(_LINE_PATTERN.findall(block))
+                    if (row := self._cells_to_row_values(*parsed))
                 ]
                 columns = [pa.array(column, pa.string()) for column in zip(*rows, strict=True)]
             if columns:
-                self._rows += len(columns[0])
+                self._row_count += len(columns[0])
                 yield columns
-            check_empty_rows(self._lines.name, self.empty_row_count, self._rows)
+            check_empty_row_limit(self._line_reader.name, self.empty_row_count, self._row_count)
 
     def _skip_blank_block(self, block: str) -> bool:
         """Return whether a block has only empty rows. If so, add them to the count of skipped rows."""
-        if block[:100].translate(self._blank_deletion_table) or block.translate(self._blank_deletion_table):
+        if block[:100].translate(self._strip_blanks_translation) or block.translate(
+            self._strip_blanks_translation
+        ):
             return False
         lines = _count_lines(block)
         self.empty_row_count += lines
@@ -134,13 +145,17 @@ class CellReader:
 
         Blocks with quotes or errors do, because Arrow accepts an unclosed quote and reports no line numbers.
         """
-        if (self._parses_quotes and '"' in block) or block[0] == "\ufeff" or self._layout.padded:
+        if (
+            (self._parses_quotes and '"' in block)
+            or block[0] == "\ufeff"
+            or self._layout.has_space_after_delimiter
+        ):
             return None
         if "\r" in block:
             block = block.replace("\r\n", "\n").replace("\r", "\n")
         if self._empty_row_pattern.search(f"\n{block}" if block[-1] == "\n" else f"\n{block}\n"):
             return None
-        data, names = block.encode(), [str(at) for at in range(self._layout.width)]
+        data, names = block.encode(), [str(at) for at in range(self._layout.column_count)]
         try:
             table = pyarrow.csv.read_csv(
                 cast("BinaryIO", pa.BufferReader(data)),
@@ -155,14 +170,18 @@ class CellReader:
         self._lines_consumed += table.num_rows
         return [column.combine_chunks() for column in table.columns]
 
-    def _parse(self, lines: list[str]) -> Iterator[tuple[list[str], str, int]]:
+    def _parse_lines(self, lines: list[str]) -> Iterator[tuple[list[str], str, int]]:
         """Yield the cells, the text and the line number of each row that starts in these lines."""
 
         def continued() -> Iterator[str]:
             yield from lines
             size = 0
             for number in count():  # a quoted field continues beyond the block
-                more = self._lines.next_line() if number < _SINGLE_LINES else self._lines.next_without_quote()
+                more = (
+                    self._line_reader.next_line()
+                    if number < _MAX_LINES_READ_INDIVIDUALLY
+                    else self._line_reader.next_lines_without_quotes()
+                )
                 if not more:
                     return
                 if (size := size + len(more)) > limits.ROW_BYTES:
@@ -170,7 +189,7 @@ class CellReader:
                 lines.append(more)
                 yield more
 
-        reader: Any = self._layout.reader(continued())
+        reader: Any = self._layout.create_reader(continued())
         start = 0
         while start < len(lines):
             line = self._lines_consumed + 1
@@ -182,7 +201,8 @@ class CellReader:
                 is_closed = "expected after" in str(error)
                 problem = "has text after its closing quote" if is_closed else "is never closed"
                 raise ParameterError(
-                    f"a quoted field in line {line} of {self._lines.name} {problem}: {excerpt(lines[start])}",
+                    f"a quoted field in line {line} of {self._line_reader.name} "
+                    f"{problem}: {quote_excerpt(lines[start])}",
                     _QUOTING_ADVICE if is_closed else f"Check that the file is complete. {_QUOTING_ADVICE}",
                 ) from None
             end = reader.line_num
@@ -192,22 +212,22 @@ class CellReader:
             else:
                 text = "".join(lines[start:end])
                 self._lines_consumed += _count_lines(text)
-                self.first_multiline_row_line = self.first_multiline_row_line or line
+                self.first_multiline_row_line_number = self.first_multiline_row_line_number or line
             yield cells, text, line
             start = end
 
     def _row_too_long_error(self, size: int, limit: int) -> LimitExceeded:
         return LimitExceeded(
-            f"the row that starts in line {self._lines_consumed + 1} of {self._lines.name}",
+            f"the row that starts in line {self._lines_consumed + 1} of {self._line_reader.name}",
             size,
             limit,
             "characters",
             "Store large values outside the database. If the row has no such value, look for a missing closing quote.",
         )
 
-    def _row(self, cells: list[str], text: str, line: int) -> Sequence[str | None] | None:
+    def _cells_to_row_values(self, cells: list[str], text: str, line: int) -> Sequence[str | None] | None:
         """Return the values of a row, or None for an empty row."""
-        width = self._layout.width
+        width = self._layout.column_count
         has_quotes = self._parses_quotes and '"' in text
         has_empty_text = has_quotes and '""' in text and "" in cells and not self._is_every_field_quoted
         if (
@@ -219,9 +239,9 @@ class CellReader:
             return None
         if len(cells) != width and (len(cells) < width or any(map(str.strip, cells[width:]))):
             raise ParameterError(
-                f"line {line} of {self._lines.name} has {len(cells)} {'field' if len(cells) == 1 else 'fields'} "
-                f"separated by {self._layout.delimiter!r}, but line {self._layout.title_lines + 1} has {width}: "
-                f"{excerpt(text.rstrip())}",
+                f"line {line} of {self._line_reader.name} has {len(cells)} {'field' if len(cells) == 1 else 'fields'} "
+                f"separated by {self._layout.delimiter!r}, but line {self._layout.lines_before_table + 1} has {width}: "
+                f"{quote_excerpt(text.rstrip())}",
                 "Correct or remove that line. If the header or the delimiter is wrong, "
                 "set `skip_lines=` or `delimiter=` (`--skip-lines`, `--delimiter`).",
             )
@@ -240,7 +260,7 @@ class CellReader:
         """
         found, at = [], 0
         for cell in cells:
-            while self._layout.padded and text.startswith(" ", at):
+            while self._layout.has_space_after_delimiter and text.startswith(" ", at):
                 at += 1
             found.append(self._parses_quotes and text.startswith('"', at))
             at += len(cell) + (cell.count('"') + 2 if found[-1] else 0) + 1

@@ -11,9 +11,9 @@ from itertools import pairwise
 from typing import Final
 
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.table_load import fold
+from raylite.policies.features.table_load import casefold_identifier
 from raylite.router.features.files.tables.csv_layout import CsvLayout, is_number
-from raylite.router.features.files.tables.options import excerpt
+from raylite.router.features.files.tables.options import quote_excerpt
 from raylite.router.features.files.tables.target import TargetTable
 
 _FRACTION_PATTERN: Final = re.compile(r"-?\d+[.,]\d+")
@@ -26,38 +26,39 @@ _VALUE_KIND_PATTERN: Final = re.compile(
 )
 _MAX_CELL_CHARACTERS: Final = 200
 _HORIZONTAL_RULE_PATTERN: Final = re.compile(r"-{2,}|-+(?:\+-+)+|\|(?: *:?-{3,}:? *\|)+")
-_LINE_MODE_PATTERN: Final = re.compile(r" *[^,;\t|=]+ = ")
-_TOTAL_LABEL_PATTERN: Final = re.compile(
+_CLI_LINE_MODE_PATTERN: Final = re.compile(r" *[^,;\t|=]+ = ")
+_TOTALS_ROW_LABEL_PATTERN: Final = re.compile(
     r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE
 )
 _NO_HEADER_ADVICE: Final = "If the file has no header, pass `header=False` or `--no-header`."
 
 
-def check(layout: CsvLayout, file: str) -> list[str]:
+def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
     """Raise `ParameterError` if the header row looks like data. In doubtful cases, return a warning for the user."""
     header, *rows = (
-        [cell.strip()[:_MAX_CELL_CHARACTERS] for cell in row[: layout.width]] for row in layout.sample
+        [cell.strip()[:_MAX_CELL_CHARACTERS] for cell in row[: layout.column_count]]
+        for row in layout.sample_rows
     )
     columns = [[row[at] for row in rows if at < len(row) and row[at]] for at in range(len(header))]
     alike = [
         name for name, cells in zip(header, columns, strict=True) if _looks_like_column_value(name, cells)
     ]
-    line, text = layout.title_lines + 1, excerpt(layout.delimiter.join(header))
+    line, text = layout.lines_before_table + 1, quote_excerpt(layout.delimiter.join(header))
     if (
         is_number(header[0])
         or any(map(_FRACTION_PATTERN.fullmatch, header))
-        or not _are_years_or_ascending(alike)
+        or not _are_years_or_ascending_numbers(alike)
     ):
         raise ParameterError(
             f"line {line} of {file} looks like data, not like column names: {text}",
             f"{_NO_HEADER_ADVICE} If that line is the header, "
-            f"pass `skip_lines={layout.title_lines}` or `--skip-lines {layout.title_lines}`.",
+            f"pass `skip_lines={layout.lines_before_table}` or `--skip-lines {layout.lines_before_table}`.",
         )
     if header in rows:
         return [f"Row {rows.index(header) + 1} repeats the header, and was loaded like any row."]
     if doubtful := alike or [name for name, cells in zip(header, columns, strict=True) if name in cells]:
         return [
-            f"Line {line} was read as the header, although {excerpt(doubtful[0])} "
+            f"Line {line} was read as the header, although {quote_excerpt(doubtful[0])} "
             f"looks like a value. {_NO_HEADER_ADVICE}"
         ]
     return []
@@ -66,41 +67,43 @@ def check(layout: CsvLayout, file: str) -> list[str]:
 def column_names(header: Sequence[str], target: TargetTable, notes: list[str]) -> list[str]:
     """Return a distinct name for each column of a header. A message about each generated name is added to `notes`."""
     given = [one.strip().lstrip("\ufeff") for one in header]
-    reserved, taken = set(map(fold, given)), set[bytes]()
+    reserved, taken = set(map(casefold_identifier, given)), set[bytes]()
     names = []
     for position, (raw, trimmed) in enumerate(zip(header, given, strict=True), 1):
         name = raw if target.column(raw) else trimmed or f"column_{position}"
-        while fold(name) in taken or (name not in (raw, trimmed) and fold(name) in reserved):
+        while casefold_identifier(name) in taken or (
+            name not in (raw, trimmed) and casefold_identifier(name) in reserved
+        ):
             name = f"{name}_{position}"
         if name not in (raw, trimmed):
-            reason = f"repeats the name {excerpt(trimmed)}" if trimmed else "has no name"
-            notes.append(f"Column {position} {reason}, so it was named {excerpt(name)}.")
-        taken.add(fold(name))
+            reason = f"repeats the name {quote_excerpt(trimmed)}" if trimmed else "has no name"
+            notes.append(f"Column {position} {reason}, so it was named {quote_excerpt(name)}.")
+        taken.add(casefold_identifier(name))
         names.append(name)
     return names
 
 
-def positional_names(width: int, target: TargetTable, file: str) -> list[str]:
+def names_for_headerless_file(width: int, target: TargetTable, file: str) -> list[str]:
     """Return the column names for a file without a header: those of the table, or else `column_1` and so on."""
     if not target.columns:
         return [f"column_{position}" for position in range(1, width + 1)]
     names = [one.name for one in target.columns.values() if not one.is_generated]
     if len(names) != width:
         raise ParameterError(
-            f"{file} has {width} columns, but table {excerpt(target.table)} has {len(names)}",
+            f"{file} has {width} columns, but table {quote_excerpt(target.table_name)} has {len(names)}",
             "Add a header to the file, so that columns are matched by name.",
         )
     return names
 
 
-def total_row_notes(last_row: Sequence[str]) -> list[str]:
+def warnings_about_totals_row(last_row: Sequence[str]) -> list[str]:
     """Return a list with a warning if the file's last row looks like a totals row, or else an empty list."""
-    if total := next(filter(_TOTAL_LABEL_PATTERN.fullmatch, last_row[:2]), ""):
-        return [f"The last row has {excerpt(total)}, so it may be a total. It was loaded like any row."]
+    if total := next(filter(_TOTALS_ROW_LABEL_PATTERN.fullmatch, last_row[:2]), ""):
+        return [f"The last row has {quote_excerpt(total)}, so it may be a total. It was loaded like any row."]
     return []
 
 
-def refuse_printed_table(lines: Sequence[str], file: str) -> None:
+def reject_cli_table_output(lines: Sequence[str], file: str) -> None:
     """Raise `ParameterError` if the file is CLI output in the mode `table`, `markdown` or `line`, rather than CSV."""
     filled = [line for line in lines[:4] if line.strip()]
     is_ruled = (
@@ -109,7 +112,7 @@ def refuse_printed_table(lines: Sequence[str], file: str) -> None:
         and lines[0].count("|") >= lines[1].count("+")
     )
     is_title = is_ruled and "|" not in lines[0] and any(set(",;\t") & set(line) for line in lines[2:3])
-    if (is_ruled and not is_title) or (filled and all(map(_LINE_MODE_PATTERN.match, filled))):
+    if (is_ruled and not is_title) or (filled and all(map(_CLI_LINE_MODE_PATTERN.match, filled))):
         raise ParameterError(
             f"cannot load {file}, because it is a table that was printed for reading",
             "Print it with `--mode csv` or `--mode json`. If it is CSV, set `delimiter=` or `--delimiter`.",
@@ -118,11 +121,11 @@ def refuse_printed_table(lines: Sequence[str], file: str) -> None:
 
 def _looks_like_column_value(name: str, cells: Sequence[str]) -> bool:
     """Return whether a header cell looks like data: it has the same pattern as most cells below it."""
-    form = _value_pattern(name)
-    return bool(form) and 2 * sum(_value_pattern(cell) == form for cell in cells) > len(cells)
+    form = _classify_cell_format(name)
+    return bool(form) and 2 * sum(_classify_cell_format(cell) == form for cell in cells) > len(cells)
 
 
-def _value_pattern(cell: str) -> str:
+def _classify_cell_format(cell: str) -> str:
     """Return a cell's pattern, such as "email", or "0/0/0" for a date with slashes. Return "" for plain words."""
     if kind := _VALUE_KIND_PATTERN.fullmatch(cell):
         return kind.lastgroup or ""
@@ -130,7 +133,7 @@ def _value_pattern(cell: str) -> str:
     return form if numbers else ""
 
 
-def _are_years_or_ascending(names: Sequence[str]) -> bool:
+def _are_years_or_ascending_numbers(names: Sequence[str]) -> bool:
     """Return whether header cells are all years or ascending numbers, and so are plausible as column names."""
     if all(map(_YEAR_PATTERN.fullmatch, names)):
         return True

@@ -19,7 +19,7 @@ from raylite.router.features.files.tables.target import TargetTable
 DELIMITERS: Final = ",;\t|"
 _SAMPLE_ROWS: Final = 200
 _MAX_TITLE_ROWS: Final = 30
-_SAMPLE_CELLS: Final = 1 << 15
+_MAX_SAMPLED_CELLS_PER_ROW: Final = 1 << 15
 """The maximum number of cells to sample from one row, which is more than a spreadsheet has columns.
 
 Further cells would not change the layout.
@@ -29,7 +29,7 @@ _EXCEL_SEPARATOR_LINE: Final = re.compile(r'"?sep=([ -!#-~\t])"?\s*', re.IGNOREC
 _NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?\d[\d.,]*\s*")
 
 
-def _private_csv_module() -> Any:
+def _load_separate_csv_module() -> Any:
     """Load a separate copy of Python's `_csv` module with a higher field size limit.
 
     The application's own limit stays unchanged.
@@ -43,7 +43,7 @@ def _private_csv_module() -> Any:
     return module
 
 
-_csv: Final = _private_csv_module()
+_csv: Final = _load_separate_csv_module()
 CsvError: Final[type[csv.Error]] = _csv.Error
 
 
@@ -51,40 +51,40 @@ class CsvLayout(NamedTuple):
     """How a CSV file is laid out.
 
     Attributes:
-        padded: A space follows each delimiter.
-        title_lines: The number of lines above the header, or above the first row if there is no header.
-        width: The number of columns. Trailing columns without a name or values are not counted.
-        quotes: Whether quotes enclose fields. None assumes that they do, although many TSV files have no quoting.
-        sample: The first rows, from the header on.
-        rival: Another delimiter that fits the first rows as well, or "".
+        has_space_after_delimiter: A space follows each delimiter.
+        lines_before_table: The number of lines above the header, or above the first row if there is no header.
+        column_count: The number of columns. Trailing columns without a name or values are not counted.
+        uses_quotes: Whether quotes enclose fields. None assumes that they do, although many TSV files have no quoting.
+        sample_rows: The first rows, from the header on.
+        alternative_delimiter: Another delimiter that fits the first rows as well, or "".
     """
 
     delimiter: str
-    padded: bool = False
-    title_lines: int = 0
-    width: int = 0
-    quotes: bool | None = True
-    sample: Sequence[Sequence[str]] = ()
-    rival: str = ""
+    has_space_after_delimiter: bool = False
+    lines_before_table: int = 0
+    column_count: int = 0
+    uses_quotes: bool | None = True
+    sample_rows: Sequence[Sequence[str]] = ()
+    alternative_delimiter: str = ""
 
-    def reader(self, lines: Iterable[str], *, strict: bool = True) -> Iterator[list[str]]:
+    def create_reader(self, lines: Iterable[str], *, strict: bool = True) -> Iterator[list[str]]:
         """Return a CSV reader over the lines. It never reads beyond the end of the row that it returns."""
         rows: Iterator[list[str]] = _csv.reader(
             lines,
             delimiter=self.delimiter,
-            skipinitialspace=self.padded,
+            skipinitialspace=self.has_space_after_delimiter,
             strict=strict,
-            quoting=csv.QUOTE_NONE if self.quotes is False else csv.QUOTE_MINIMAL,
+            quoting=csv.QUOTE_NONE if self.uses_quotes is False else csv.QUOTE_MINIMAL,
         )
         return rows
 
 
 class _SampleRow(NamedTuple):
-    line: int
+    line_index: int
     cells: list[str]
 
     @property
-    def filled_columns(self) -> set[int]:
+    def non_empty_columns(self) -> set[int]:
         return {at for at, cell in enumerate(self.cells) if cell.strip()}
 
     @property
@@ -96,13 +96,13 @@ class _DelimiterCandidate(NamedTuple):
     """A possible delimiter: the CSV layout that it produces, and its scores, in order of importance."""
 
     layout: CsvLayout
-    names_columns: bool = False
-    fitting_share: float = 0
-    stray_quotes: int = 0
+    header_matches_table: bool = False
+    consistent_row_fraction: float = 0
+    stray_quote_count: int = 0
 
     @property
     def score(self) -> tuple[float, ...]:
-        return self.names_columns, self.fitting_share, -self.stray_quotes
+        return self.header_matches_table, self.consistent_row_fraction, -self.stray_quote_count
 
 
 def is_number(cell: str) -> bool:
@@ -127,38 +127,42 @@ def detect_layout(
     merit = max(one.score for one in candidates)
     tied = [one.layout for one in candidates if one.score == merit]
     # Commas are common within the fields of a TSV file, and tabs are rare within any field.
-    if delimiters[0] == "\t" and candidates[0].layout.width > 1:
+    if delimiters[0] == "\t" and candidates[0].layout.column_count > 1:
         best = candidates[0].layout
     else:
-        best = tied[0] if len(tied) == 1 or tied[0].width < 2 else _break_tie(tied, options, target)
-    return best._replace(title_lines=skipped + best.title_lines)
+        best = (
+            tied[0]
+            if len(tied) == 1 or tied[0].column_count < 2
+            else _break_delimiter_tie(tied, options, target)
+        )
+    return best._replace(lines_before_table=skipped + best.lines_before_table)
 
 
-def _break_tie(tied: Sequence[CsvLayout], options: ReadOptions, target: TargetTable) -> CsvLayout:
+def _break_delimiter_tie(tied: Sequence[CsvLayout], options: ReadOptions, target: TargetTable) -> CsvLayout:
     """Choose among delimiters that each split every row into the same number of fields."""
     columns = sum(not one.is_generated for one in target.columns.values())
 
     def merit(layout: CsvLayout) -> tuple[int, ...]:
-        cells = [cell for row in layout.sample[options.header :] for cell in row if "," in cell]
+        cells = [cell for row in layout.sample_rows[options.header :] for cell in row if "," in cell]
         has_decimal_commas = (
             options.decimal != "." and cells and not any(map(_NON_NUMERIC_COMMA_PATTERN.search, cells))
         )
         return (
-            not options.header and layout.width == columns,
+            not options.header and layout.column_count == columns,
             layout.delimiter == "\t",
             layout.delimiter != "," and options.decimal == ",",
             layout.delimiter == ";" and bool(has_decimal_commas) and all(map(is_number, cells)),
-            layout.width,
+            layout.column_count,
         )
 
     best, second, *_ = sorted(tied, key=merit, reverse=True)
     if merit(best) == merit(second):
         raise ParameterError(
             f"the delimiter is ambiguous: both {best.delimiter!r} and {second.delimiter!r} split each of the first "
-            f"rows into {best.width} fields",
+            f"rows into {best.column_count} fields",
             "Set it with `delimiter=` or `--delimiter`.",
         )
-    return best._replace(rival=second.delimiter)
+    return best._replace(alternative_delimiter=second.delimiter)
 
 
 def _evaluate_delimiter(
@@ -166,7 +170,7 @@ def _evaluate_delimiter(
 ) -> _DelimiterCandidate:
     """Parse the sample lines with one delimiter, and return the resulting layout with its scores."""
     layout = CsvLayout(
-        delimiter, quotes=True if options.quotes is None and delimiter != "\t" else options.quotes
+        delimiter, uses_quotes=True if options.quotes is None and delimiter != "\t" else options.quotes
     )
     rows = _sample_rows(lines, layout)
     if not rows:
@@ -174,24 +178,26 @@ def _evaluate_delimiter(
     at = _find_table_start(rows, options, target)
     rest = [cell for cell in rows[at].cells[1:] if cell]
     if delimiter != " " and rest and all(cell.startswith(" ") for cell in rest):
-        layout = layout._replace(padded=True)
+        layout = layout._replace(has_space_after_delimiter=True)
         rows = _sample_rows(lines, layout) or rows
         at = _find_table_start(rows, options, target)
     header, table = rows[at], rows[at:]
-    used = max(max(row.filled_columns) + 1 for row in table) if options.header else len(header.cells)
+    used = max(max(row.non_empty_columns) + 1 for row in table) if options.header else len(header.cells)
     width = min(used, len(header.cells))
-    layout = layout._replace(title_lines=header.line, width=width, sample=[row.cells for row in table])
+    layout = layout._replace(
+        lines_before_table=header.line_index, column_count=width, sample_rows=[row.cells for row in table]
+    )
     names_columns = options.header and _matches_table_columns(header, target)
     if width < 2:
         return _DelimiterCandidate(layout, names_columns and at == 0 and len(target.columns) == 1)
-    fitting = sum(width <= len(row.cells) and max(row.filled_columns) < width for row in table)
+    fitting = sum(width <= len(row.cells) and max(row.non_empty_columns) < width for row in table)
     stray_quotes = sum('"' in cell for row in table for cell in row.cells)
     return _DelimiterCandidate(layout, names_columns, fitting / len(rows), stray_quotes)
 
 
 def _matches_table_columns(row: _SampleRow, target: TargetTable) -> bool:
     return all(
-        target.column(row.cells[at]) or target.column(row.cells[at].strip()) for at in row.filled_columns
+        target.column(row.cells[at]) or target.column(row.cells[at].strip()) for at in row.non_empty_columns
     )
 
 
@@ -201,7 +207,7 @@ def _find_table_start(rows: Sequence[_SampleRow], options: ReadOptions, target: 
         return 0
     if not options.header:
         return next((at for at, row in enumerate(rows) if not row.cells[0].startswith("# ")), 0)
-    if len(rows[0].filled_columns) == len(target.columns) and _matches_table_columns(rows[0], target):
+    if len(rows[0].non_empty_columns) == len(target.columns) and _matches_table_columns(rows[0], target):
         return 0
     comments = _count_comment_rows(rows)
     return comments + _header_position(rows[comments:])
@@ -234,11 +240,11 @@ def _has_space_after_delimiters(row: _SampleRow) -> bool:
 def _sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
     """Return the first rows that are not empty, each with the number of lines above it."""
     rows: list[_SampleRow] = []
-    reader: Any = layout.reader(lines, strict=False)
+    reader: Any = layout.create_reader(lines, strict=False)
     line = 0
     with contextlib.suppress(CsvError):  # the error is reported, with its line, when the file is read
         for cells in reader:
-            del cells[_SAMPLE_CELLS:]
+            del cells[_MAX_SAMPLED_CELLS_PER_ROW:]
             if any(map(str.strip, cells)):
                 rows.append(_SampleRow(line, cells))
             if len(rows) == _SAMPLE_ROWS:
@@ -254,25 +260,26 @@ def _header_position(rows: Sequence[_SampleRow]) -> int:
     """
     body = rows[len(rows) // 2 :]
     [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)
-    columns = set[int]().union(*[row.filled_columns for row in body if len(row.cells) == width])
+    columns = set[int]().union(*[row.non_empty_columns for row in body if len(row.cells) == width])
     for at, row in enumerate(rows[:_MAX_TITLE_ROWS]):
         # pandas and R leave the name of the first column empty.
-        if len(row.cells) == width and row.filled_columns >= columns - {0}:
-            return at if at and _follows_title(rows, at, len(columns)) else 0
+        if len(row.cells) == width and row.non_empty_columns >= columns - {0}:
+            return at if at and _is_header_below_title(rows, at, len(columns)) else 0
         is_comment = row.cells[0].startswith("#") and len(row.cells) != width
         is_apart = any(
-            rows[later + 1].line > rows[later].line + 1 for later in range(at, min(at + 5, len(rows) - 1))
+            rows[later + 1].line_index > rows[later].line_index + 1
+            for later in range(at, min(at + 5, len(rows) - 1))
         )
-        if len(row.filled_columns) > max(2 if is_apart else 1, len(columns) // 2) and not is_comment:
+        if len(row.non_empty_columns) > max(2 if is_apart else 1, len(columns) // 2) and not is_comment:
             return 0
     return 0
 
 
-def _follows_title(rows: Sequence[_SampleRow], at: int, columns: int) -> bool:
+def _is_header_below_title(rows: Sequence[_SampleRow], at: int, columns: int) -> bool:
     header, above = rows[at], rows[at - 1]
     if is_number(header.cells[0]):
         return False
     if not header.has_number and any(row.has_number for row in rows[at + 1 :]):
         return True
     # Without numbers below the header, a single column whose values contain the delimiter looks much the same.
-    return header.line > above.line + 1 or (len(above.filled_columns) == 1 and columns > 2)
+    return header.line_index > above.line_index + 1 or (len(above.non_empty_columns) == 1 and columns > 2)

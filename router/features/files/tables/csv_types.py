@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from raylite.router.features.files.tables.arrow_batches import compute, convert_integers
 from raylite.router.features.files.tables.batches import ColumnValues, ValueKinds
-from raylite.router.features.files.tables.conversion import rounding_note, type_mismatch_error
+from raylite.router.features.files.tables.conversion import rounding_warning_text, type_mismatch_error
 from raylite.router.features.files.tables.notation import (
     HEX_BLOB_PATTERN,
     MAX_REAL_DIGITS,
@@ -26,44 +26,50 @@ from raylite.router.features.files.tables.notation import (
     number_pattern,
     parse_hex_blob,
 )
-from raylite.router.features.files.tables.notes import boolean_note, date_note
-from raylite.router.features.files.tables.options import TargetType, excerpt, format_type_option
+from raylite.router.features.files.tables.notes import boolean_text_warning, non_iso_date_warning
+from raylite.router.features.files.tables.options import TargetType, format_type_option, quote_excerpt
 
 _LEADING_ZERO_PATTERN: Final = r"^-?0\d"
 _NUMBER_LIKE_PATTERN: Final = r"^(?:[$€£¥] ?)?[-+(]?\p{Nd}[\p{Nd}.,．]*(?:[)-]| ?[%$€£¥]| \pL{1,3})?$"
-_DIGITS_WITH_E_PATTERN: Final = r"^\d+(?:[eE]\d+)?$"
+_DIGITS_WITH_EXPONENT_PATTERN: Final = r"^\d+(?:[eE]\d+)?$"
 _IPV4_PATTERN: Final = r"^(?:(?:25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(?:25[0-5]|2[0-4]\d|1?\d?\d)$"
 _ZERO_FRACTION_PATTERN: Final = r"^[-+]?\d+(?:[.,]000)?$"
 _LONG_NUMBER_PATTERN: Final = r"^[-+]?[^eE]{16}|[eE][-+]?\d{3}"
-_SEPARATORS: Final = re.compile(f"[.,{THOUSANDS_SEPARATORS}]")
+_NUMBER_SEPARATOR_PATTERN: Final = re.compile(f"[.,{THOUSANDS_SEPARATORS}]")
 _NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC)
 
 
-class Notation(enum.Enum):
+class NumberFormat(enum.Enum):
     """The number format of a CSV column.
 
-    `Notation.POINT` and `Notation.COMMA` are decimal numbers with that decimal separator. `Notation.WHOLE_POINT` and
-    `Notation.WHOLE_COMMA` are integers in the same two conventions, which may have thousands separators.
+    `NumberFormat.DECIMAL_POINT` and `NumberFormat.DECIMAL_COMMA` are decimal numbers with that decimal separator.
+    `NumberFormat.INTEGER_IN_DECIMAL_POINT_LOCALE` and `NumberFormat.INTEGER_IN_DECIMAL_COMMA_LOCALE` are integers in
+    the same two conventions, which may have thousands
+    separators.
     """
 
     INTEGER = enum.auto()
-    WHOLE_POINT = enum.auto()
-    WHOLE_COMMA = enum.auto()
-    POINT = enum.auto()
-    COMMA = enum.auto()
-    HEX = enum.auto()
+    INTEGER_IN_DECIMAL_POINT_LOCALE = enum.auto()
+    INTEGER_IN_DECIMAL_COMMA_LOCALE = enum.auto()
+    DECIMAL_POINT = enum.auto()
+    DECIMAL_COMMA = enum.auto()
+    HEX_BLOB = enum.auto()
 
 
-DECIMAL_POINT_NOTATIONS: Final = frozenset({Notation.WHOLE_POINT, Notation.POINT})
-DECIMAL_COMMA_NOTATIONS: Final = frozenset({Notation.WHOLE_COMMA, Notation.COMMA})
+DECIMAL_POINT_FORMATS: Final = frozenset(
+    {NumberFormat.INTEGER_IN_DECIMAL_POINT_LOCALE, NumberFormat.DECIMAL_POINT}
+)
+DECIMAL_COMMA_FORMATS: Final = frozenset(
+    {NumberFormat.INTEGER_IN_DECIMAL_COMMA_LOCALE, NumberFormat.DECIMAL_COMMA}
+)
 
-_PATTERN_BY_NOTATION: Final = {
-    Notation.INTEGER: r"^[-+]?\d+$",
-    Notation.WHOLE_POINT: number_pattern(".", fraction=False),
-    Notation.WHOLE_COMMA: number_pattern(",", fraction=False),
-    Notation.POINT: number_pattern("."),
-    Notation.COMMA: number_pattern(","),
-    Notation.HEX: HEX_BLOB_PATTERN,
+_PATTERN_BY_NUMBER_FORMAT: Final = {
+    NumberFormat.INTEGER: r"^[-+]?\d+$",
+    NumberFormat.INTEGER_IN_DECIMAL_POINT_LOCALE: number_pattern(".", fraction=False),
+    NumberFormat.INTEGER_IN_DECIMAL_COMMA_LOCALE: number_pattern(",", fraction=False),
+    NumberFormat.DECIMAL_POINT: number_pattern("."),
+    NumberFormat.DECIMAL_COMMA: number_pattern(","),
+    NumberFormat.HEX_BLOB: HEX_BLOB_PATTERN,
 }
 
 
@@ -71,72 +77,78 @@ class ColumnProfile:
     """Collects statistics on the cells of one CSV column, from which its type and number format are inferred.
 
     Attributes:
-        possible_notations: The notations that fit every cell.
-        chosen_notation: The notation that `choose_notations` settled on, or None for text.
+        possible_number_formats: The notations that fit every cell.
+        chosen_number_format: The notation that `choose_notations` settled on, or None for text.
     """
 
     def __init__(self, name: str, wanted: TargetType | None, decimal: str | None) -> None:
         """Start an empty profile. `wanted` is the type that the table or the caller requires, if any."""
-        self.name, self.wanted = name, wanted
-        self.chosen_notation: Notation | None = None
-        self.possible_notations = (
-            set(Notation)
-            - {".": DECIMAL_COMMA_NOTATIONS, ",": DECIMAL_POINT_NOTATIONS, None: frozenset()}[decimal]
+        self.name, self.target_type = name, wanted
+        self.chosen_number_format: NumberFormat | None = None
+        self.possible_number_formats = (
+            set(NumberFormat)
+            - {".": DECIMAL_COMMA_FORMATS, ",": DECIMAL_POINT_FORMATS, None: frozenset()}[decimal]
         )
         self.must_be_numeric = wanted in _NUMERIC_TYPES
         if self.must_be_numeric:
-            self.possible_notations.remove(Notation.HEX)
+            self.possible_number_formats.remove(NumberFormat.HEX_BLOB)
         elif wanted is not None:
-            self.possible_notations = set()  # the cells are passed on as text, for `RowEncoder` to convert
-        self.values = self.comma_cell_count = self._rows = self._missing = self._number_like_count = 0
-        self.has_point = self.has_nonzero_digit_group = self._has_one_decimal = False
-        self._has_minus = self._has_plus = self._has_leading_zero = self._has_inexact_integer = (
+            self.possible_number_formats = (
+                set()
+            )  # the cells are passed on as text, for `RowEncoder` to convert
+        self.value_count = self.cells_with_comma_count = self._row_count = self._missing_marker_count = (
+            self._number_like_count
+        ) = 0
+        self.has_cell_with_period = self.has_nonzero_digits_after_separator = (
+            self._has_single_decimal_place
+        ) = False
+        self._has_minus_sign = self._has_plus_sign = self._has_leading_zero = self._has_inexact_integer = (
             self._overflows_int64
         ) = False
-        self._may_be_codes = self._may_be_ip_addresses = True
+        self._may_be_alphanumeric_codes = self._may_be_ip_addresses = True
         self._cell_lengths: set[int] = set()
         self._first_value = self._version_like_cell = ""
-        self.example = self._mismatch_description = self._inexact_cell = ""
+        self.non_integer_example = self._mismatch_description = self._first_cell_losing_precision = ""
 
-    def observe(self, cells: Any) -> None:
+    def observe_cells(self, cells: Any) -> None:
         """Update the profile with the column's next cells."""
-        first_row, self._rows = self._rows + 1, self._rows + len(cells)
+        first_row, self._row_count = self._row_count + 1, self._row_count + len(cells)
         if self._first_value == "" and cells.null_count < len(cells):
             self._first_value = cells.drop_null()[0].as_py()
         if self._has_leading_zero and not self.must_be_numeric:
             return
-        is_noted = self._mismatch_description and 2 * self._number_like_count < self.values
-        if not self.possible_notations and (self.wanted is not None or is_noted):
+        is_noted = self._mismatch_description and 2 * self._number_like_count < self.value_count
+        if not self.possible_number_formats and (self.target_type is not None or is_noted):
             return
         cleaned = _clean_cells(cells)
-        self.values += len(cleaned) - cleaned.null_count
-        self._missing += cleaned.null_count - cells.null_count
+        self.value_count += len(cleaned) - cleaned.null_count
+        self._missing_marker_count += cleaned.null_count - cells.null_count
         if cleaned.null_count == len(cleaned):
             return
-        fitting = self._fitting_notations(cleaned)
-        if self.possible_notations and not fitting:
+        fitting = self._matching_number_formats(cleaned)
+        if self.possible_number_formats and not fitting:
             self._mismatch_description = self._describe_mismatch(cleaned, first_row)
-            if self.wanted is not None:
-                raise type_mismatch_error(self.name, self.wanted, self._mismatch_description)
-        self.possible_notations = fitting
+            if self.target_type is not None:
+                raise type_mismatch_error(self.name, self.target_type, self._mismatch_description)
+        self.possible_number_formats = fitting
         if not fitting:
             self._number_like_count += compute.sum(
                 compute.match_substring_regex(cleaned, _NUMBER_LIKE_PATTERN)
             ).as_py()
-        elif Notation.HEX not in fitting:
+        elif NumberFormat.HEX_BLOB not in fitting:
             self._observe_numbers(cleaned, first_row)
 
-    def _fitting_notations(self, cleaned: Any) -> set[Notation]:
+    def _matching_number_formats(self, cleaned: Any) -> set[NumberFormat]:
         if _are_digits(cleaned):
-            return self.possible_notations - {Notation.HEX}
-        if Notation.INTEGER in self.possible_notations and _all_match(
-            cleaned, _PATTERN_BY_NOTATION[Notation.INTEGER]
+            return self.possible_number_formats - {NumberFormat.HEX_BLOB}
+        if NumberFormat.INTEGER in self.possible_number_formats and _all_match(
+            cleaned, _PATTERN_BY_NUMBER_FORMAT[NumberFormat.INTEGER]
         ):
-            return self.possible_notations - {Notation.HEX}
+            return self.possible_number_formats - {NumberFormat.HEX_BLOB}
         return {
             one
-            for one in self.possible_notations - {Notation.INTEGER}
-            if _all_match(cleaned, _PATTERN_BY_NOTATION[one])
+            for one in self.possible_number_formats - {NumberFormat.INTEGER}
+            if _all_match(cleaned, _PATTERN_BY_NUMBER_FORMAT[one])
         }
 
     def _observe_numbers(self, cleaned: Any, first_row: int) -> None:
@@ -144,24 +156,30 @@ class ColumnProfile:
         self._has_leading_zero = self._has_leading_zero or _any_true(
             compute.match_substring_regex(cleaned, _LEADING_ZERO_PATTERN)
         )
-        self._has_minus = self._has_minus or _any_true(compute.starts_with(cleaned, "-"))
-        self._has_plus = self._has_plus or _any_true(compute.starts_with(cleaned, "+"))
-        if Notation.INTEGER in self.possible_notations:
+        self._has_minus_sign = self._has_minus_sign or _any_true(compute.starts_with(cleaned, "-"))
+        self._has_plus_sign = self._has_plus_sign or _any_true(compute.starts_with(cleaned, "+"))
+        if NumberFormat.INTEGER in self.possible_number_formats:
             self._may_be_ip_addresses = False
         else:
-            self.comma_cell_count += compute.sum(compute.match_substring(cleaned, ",")).as_py()
-            self.has_point = self.has_point or _any_true(compute.match_substring(cleaned, "."))
-            self.example = self.example or _describe_first_mismatch(
-                cleaned, _PATTERN_BY_NOTATION[Notation.INTEGER], first_row
+            self.cells_with_comma_count += compute.sum(compute.match_substring(cleaned, ",")).as_py()
+            self.has_cell_with_period = self.has_cell_with_period or _any_true(
+                compute.match_substring(cleaned, ".")
+            )
+            self.non_integer_example = self.non_integer_example or _describe_first_mismatch(
+                cleaned, _PATTERN_BY_NUMBER_FORMAT[NumberFormat.INTEGER], first_row
             )
             self._may_be_ip_addresses = self._may_be_ip_addresses and _all_match(cleaned, _IPV4_PATTERN)
-            self.has_nonzero_digit_group = self.has_nonzero_digit_group or not _all_match(
-                cleaned, _ZERO_FRACTION_PATTERN
+            self.has_nonzero_digits_after_separator = (
+                self.has_nonzero_digits_after_separator or not _all_match(cleaned, _ZERO_FRACTION_PATTERN)
             )
-        if self.wanted is None and self.has_point and not (self._version_like_cell and self._has_one_decimal):
-            self._observe_versions(cleaned)
-        self._may_be_codes = self._may_be_codes and (
-            _are_digits(cleaned) or _all_match(cleaned, _DIGITS_WITH_E_PATTERN)
+        if (
+            self.target_type is None
+            and self.has_cell_with_period
+            and not (self._version_like_cell and self._has_single_decimal_place)
+        ):
+            self._detect_version_numbers(cleaned)
+        self._may_be_alphanumeric_codes = self._may_be_alphanumeric_codes and (
+            _are_digits(cleaned) or _all_match(cleaned, _DIGITS_WITH_EXPONENT_PATTERN)
         )
         lengths = compute.min_max(compute.binary_length(cleaned)).as_py()
         self._cell_lengths.update(lengths.values())
@@ -169,9 +187,9 @@ class ColumnProfile:
             for cell in cleaned.filter(
                 compute.match_substring_regex(cleaned, _LONG_NUMBER_PATTERN)
             ).to_pylist():
-                self._observe_long_number(cell)
+                self._check_number_precision(cell)
 
-    def _observe_versions(self, cleaned: Any) -> None:
+    def _detect_version_numbers(self, cleaned: Any) -> None:
         """Record evidence that the cells are version numbers, such as 1.10 and 1.9 in the same column.
 
         Programs write real fractions either with a fixed length or without trailing zeros.
@@ -180,33 +198,38 @@ class ColumnProfile:
             zeros = cleaned.filter(compute.ends_with(cleaned, "0"))
             found = zeros.filter(compute.match_substring_regex(zeros, r"^\d{1,4}\.[1-9]0$"))
             self._version_like_cell = found[0].as_py() if len(found) else ""
-        self._has_one_decimal = self._has_one_decimal or _any_true(compute.match_like(cleaned, "%._"))
+        self._has_single_decimal_place = self._has_single_decimal_place or _any_true(
+            compute.match_like(cleaned, "%._")
+        )
 
-    def _observe_long_number(self, cell: str) -> None:
+    def _check_number_precision(self, cell: str) -> None:
         """Record whether a long number would lose digits as a REAL or overflow an INTEGER."""
         if (
-            self.possible_notations & {Notation.WHOLE_POINT, Notation.WHOLE_COMMA}
+            self.possible_number_formats
+            & {NumberFormat.INTEGER_IN_DECIMAL_POINT_LOCALE, NumberFormat.INTEGER_IN_DECIMAL_COMMA_LOCALE}
             or cell.lstrip("-+").isdigit()
         ):
             digits = re.sub(r"\D", "", cell).lstrip("0")
             number = int(digits[:20] or 0)
             self._has_inexact_integer = self._has_inexact_integer or float(number) != number
             self._overflows_int64 = self._overflows_int64 or number > (1 << 63) - (cell[0] != "-")
-            if self._has_inexact_integer and not self._inexact_cell:
-                self._inexact_cell = cell
-        elif not self._inexact_cell and (
+            if self._has_inexact_integer and not self._first_cell_losing_precision:
+                self._first_cell_losing_precision = cell
+        elif not self._first_cell_losing_precision and (
             len(cell.strip("+-0.,")) > MAX_REAL_DIGITS + 1 or "e" in cell.lower()
         ):
-            self._inexact_cell = cell if loses_digits_as_real(_SEPARATORS.sub("", cell)) else ""
+            self._first_cell_losing_precision = (
+                cell if loses_digits_as_real(_NUMBER_SEPARATOR_PATTERN.sub("", cell)) else ""
+            )
 
     def _describe_mismatch(self, cleaned: Any, first_row: int) -> str:
         """Describe, for a message, the cell that ruled out the column's last possible number format."""
         matches = {
-            one: compute.match_substring_regex(cleaned, _PATTERN_BY_NOTATION[one])
-            for one in self.possible_notations
+            one: compute.match_substring_regex(cleaned, _PATTERN_BY_NUMBER_FORMAT[one])
+            for one in self.possible_number_formats
         }
         last = max(matches, key=lambda one: compute.index(matches[one], False).as_py())
-        cell = _describe_first_mismatch(cleaned, _PATTERN_BY_NOTATION[last], first_row)
+        cell = _describe_first_mismatch(cleaned, _PATTERN_BY_NUMBER_FORMAT[last], first_row)
         return f"{cell}, which is not a number" + (
             " in the notation of the other rows" if len(matches) < 3 else ""
         )
@@ -214,7 +237,7 @@ class ColumnProfile:
     @property
     def may_be_integers(self) -> bool:
         """Whether every cell so far matches a number format that has no fractional part."""
-        return bool(self.possible_notations - {Notation.POINT, Notation.COMMA})
+        return bool(self.possible_number_formats - {NumberFormat.DECIMAL_POINT, NumberFormat.DECIMAL_COMMA})
 
     @property
     def varies_in_length(self) -> bool:
@@ -224,93 +247,98 @@ class ColumnProfile:
     @property
     def is_numeric(self) -> bool:
         """Whether to load the column as numbers: the target type requires it, or no cell would lose information."""
-        if self.must_be_numeric or not self.possible_notations - {Notation.HEX}:
+        if self.must_be_numeric or not self.possible_number_formats - {NumberFormat.HEX_BLOB}:
             return self.must_be_numeric
         is_too_long = self._overflows_int64 or (self._has_inexact_integer and not self.may_be_integers)
-        is_phone_number = self.may_be_integers and self._has_plus and not self._has_minus
-        return self.values > 0 and not (
+        is_phone_number = self.may_be_integers and self._has_plus_sign and not self._has_minus_sign
+        return self.value_count > 0 and not (
             self._has_leading_zero or is_too_long or is_phone_number or self._may_be_identifiers
         )
 
     @property
     def _may_be_identifiers(self) -> bool:
         """Whether the cells are numbers that could also be IP addresses, or codes such as 12E12."""
-        return bool(self.possible_notations and self.example) and (
-            self._may_be_ip_addresses or self._may_be_codes
+        return bool(self.possible_number_formats and self.non_integer_example) and (
+            self._may_be_ip_addresses or self._may_be_alphanumeric_codes
         )
 
-    def notes(self) -> Iterator[str]:
+    def user_notes(self) -> Iterator[str]:
         """Yield messages that tell the user how the column's type was chosen and which values were changed."""
-        name = excerpt(self.name)
-        if self.chosen_notation is Notation.HEX:
-            yield f"Column {name} was read as BLOBs in hexadecimal, such as {excerpt(self._first_value)}."
-        elif self.chosen_notation is not None and not self._needs_converter:
-            if self._missing:
+        name = quote_excerpt(self.name)
+        if self.chosen_number_format is NumberFormat.HEX_BLOB:
+            yield f"Column {name} was read as BLOBs in hexadecimal, such as {quote_excerpt(self._first_value)}."
+        elif self.chosen_number_format is not None and not self._needs_converter:
+            if self._missing_marker_count:
                 yield f"Column {name} has NULL in place of NA or a similar marker."
-            if self._version_like_cell and self._has_one_decimal:
+            if self._version_like_cell and self._has_single_decimal_place:
                 yield (
-                    f"Column {name} has {excerpt(self._version_like_cell)}, which lost its zero. "
+                    f"Column {name} has {quote_excerpt(self._version_like_cell)}, which lost its zero. "
                     f"If it is a version, pass {format_type_option(self.name, 'TEXT')}."
                 )
-            if self._inexact_cell and not self.is_whole_notation:
-                yield rounding_note(self.name, self._inexact_cell)
-        elif self.wanted is not None:
+            if self._first_cell_losing_precision and not self.has_integer_format:
+                yield rounding_warning_text(self.name, self._first_cell_losing_precision)
+        elif self.target_type is not None:
             return
-        elif note := date_note(self.name, self._first_value) or boolean_note(self.name, self._first_value):
+        elif note := non_iso_date_warning(self.name, self._first_value) or boolean_text_warning(
+            self.name, self._first_value
+        ):
             yield note
         elif (
             self._mismatch_description
             and not self._has_leading_zero
-            and 2 * self._number_like_count >= self.values
+            and 2 * self._number_like_count >= self.value_count
         ):
             yield f"Column {name} is TEXT, because {self._mismatch_description}."
         elif self._may_be_identifiers and not self._has_leading_zero:
             yield (
-                f"Column {name} is TEXT, because {self.example}, which may be a code. "
+                f"Column {name} is TEXT, because {self.non_integer_example}, which may be a code. "
                 f"To read numbers, pass {format_type_option(self.name, 'REAL')}."
             )
 
     @property
     def _needs_converter(self) -> bool:
         """Whether to pass the cells to `ColumnConverter` as text, because the target type may alter or reject some."""
-        may_have_fraction = self.wanted is TargetType.INTEGER and not self.is_whole_notation
+        may_have_fraction = self.target_type is TargetType.INTEGER and not self.has_integer_format
         return self.must_be_numeric and (
-            self._has_leading_zero or bool(self._inexact_cell) or self._overflows_int64 or may_have_fraction
+            self._has_leading_zero
+            or bool(self._first_cell_losing_precision)
+            or self._overflows_int64
+            or may_have_fraction
         )
 
     @property
-    def is_whole_notation(self) -> bool:
+    def has_integer_format(self) -> bool:
         """Whether the chosen number format has no fractional part."""
-        return self.chosen_notation not in (Notation.POINT, Notation.COMMA)
+        return self.chosen_number_format not in (NumberFormat.DECIMAL_POINT, NumberFormat.DECIMAL_COMMA)
 
-    def convert(self, cells: Any) -> ColumnValues:
+    def convert_cells(self, cells: Any) -> ColumnValues:
         """Convert text cells to SQLite values, using the column's chosen number format."""
-        if self.chosen_notation is None or self._needs_converter:
+        if self.chosen_number_format is None or self._needs_converter:
             kinds = ValueKinds.TEXT if cells.null_count < len(cells) else ValueKinds.NONE
             decimal = (
                 None
-                if self.chosen_notation is None
+                if self.chosen_number_format is None
                 else ","
-                if self.chosen_notation in DECIMAL_COMMA_NOTATIONS
+                if self.chosen_number_format in DECIMAL_COMMA_FORMATS
                 else "."
             )
             return ColumnValues(kinds, cells.to_pylist(), decimal)
-        if self.chosen_notation is Notation.HEX:
+        if self.chosen_number_format is NumberFormat.HEX_BLOB:
             return ColumnValues(
                 ValueKinds.BLOB,
                 [None if one is None else parse_hex_blob(one) for one in _clean_cells(cells).to_pylist()],
             )
-        if self.chosen_notation not in DECIMAL_COMMA_NOTATIONS and not self._missing:
+        if self.chosen_number_format not in DECIMAL_COMMA_FORMATS and not self._missing_marker_count:
             with contextlib.suppress(pa.ArrowInvalid):  # most numbers need no rewriting
-                return self._numbers(cells)
-        group = "." if self.chosen_notation in DECIMAL_COMMA_NOTATIONS else ","
+                return self._cast_to_numbers(cells)
+        group = "." if self.chosen_number_format in DECIMAL_COMMA_FORMATS else ","
         cells = compute.replace_substring_regex(
             _clean_cells(cells), rf"^\+|[{group}{THOUSANDS_SEPARATORS}]", ""
         )
-        return self._numbers(compute.replace_substring(cells, ",", "."))
+        return self._cast_to_numbers(compute.replace_substring(cells, ",", "."))
 
-    def _numbers(self, cells: Any) -> ColumnValues:
-        if not self.is_whole_notation:
+    def _cast_to_numbers(self, cells: Any) -> ColumnValues:
+        if not self.has_integer_format:
             return ColumnValues(ValueKinds.REAL, cells.cast(pa.float64()).to_pylist())
         return convert_integers(cells.cast(pa.int64()))
 
@@ -346,4 +374,4 @@ def _any_true(mask: Any) -> bool:
 def _describe_first_mismatch(cells: Any, pattern: str, first_row: int) -> str:
     """Describe the first cell that does not match a pattern."""
     at = compute.index(compute.match_substring_regex(cells, pattern), False).as_py()
-    return f"row {first_row + at} has {excerpt(cells[at].as_py())}"
+    return f"row {first_row + at} has {quote_excerpt(cells[at].as_py())}"

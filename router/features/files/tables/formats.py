@@ -36,7 +36,7 @@ def choose_load_format(path: Path, requested: str | None) -> Format | None:
     None means that the format must be detected from the content.
     """
     if requested is None:
-        return _FORMAT_BY_SUFFIX.get(_suffix(path))
+        return _FORMAT_BY_SUFFIX.get(_format_suffix(path))
     if requested not in list(Format):
         raise ParameterError(f"the format must be one of {', '.join(Format)}, not {requested!r}")
     return Format(requested)
@@ -49,7 +49,7 @@ def choose_export_format(
 
     Reject options that do not apply to the format.
     """
-    suffix = _suffix(path)
+    suffix = _format_suffix(path)
     if (requested or suffix.removeprefix(".")) == Format.XLSX:
         raise ParameterError(
             f"cannot export to {path}: raylite does not write .xlsx files", "Export the table to a .csv file."
@@ -74,7 +74,7 @@ def choose_export_format(
     return found
 
 
-def require_extra(action: str, module: str = "pyarrow") -> None:
+def require_files_extra(action: str, module: str = "pyarrow") -> None:
     """Raise `NotAllowed` unless a library of the `files` extra is installed."""
     if find_spec(module) is None:
         raise NotAllowed(
@@ -82,5 +82,5 @@ def require_extra(action: str, module: str = "pyarrow") -> None:
         )
 
 
-def _suffix(path: Path) -> str:
+def _format_suffix(path: Path) -> str:
     return Path(path.name.lower().removesuffix(".gz")).suffix

@@ -13,34 +13,34 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.policies.features.table_load import fold
+from raylite.policies.features.table_load import casefold_identifier
 from raylite.policies.query import Value
 from raylite.router.features.files.tables.batches import (
     INT64_RANGE,
-    PLAIN_TYPES,
+    SQLITE_VALUE_TYPES,
     ColumnBatch,
     ColumnValues,
     ValueKinds,
 )
-from raylite.router.features.files.tables.conversion import rounding_note, type_mismatch_error
-from raylite.router.features.files.tables.json_envelopes import JsonObject, unwrapped
+from raylite.router.features.files.tables.conversion import rounding_warning_text, type_mismatch_error
+from raylite.router.features.files.tables.json_envelopes import JsonObject, unwrap_rows
 from raylite.router.features.files.tables.notation import MAX_REAL_DIGITS, loses_digits_as_real
-from raylite.router.features.files.tables.notes import blob_note, date_note
-from raylite.router.features.files.tables.options import ReadOptions, TargetType, excerpt
+from raylite.router.features.files.tables.notes import encoded_blob_warning, non_iso_date_warning
+from raylite.router.features.files.tables.options import ReadOptions, TargetType, quote_excerpt
 from raylite.router.features.files.tables.target import TargetTable, check_column_count, check_column_names
-from raylite.router.features.files.tables.text_files import TextFile, check_empty_rows
+from raylite.router.features.files.tables.text_files import TextFile, check_empty_row_limit
 
-_BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
+_BLOCK_CHARACTERS: Final = limits.TABLE_LOAD_CHUNK_BYTES // 2
 _INCOMPLETE_TOKEN_CHARACTERS: Final = 16
 """A syntax error within this many characters of the buffer's end may come from a token that is still incomplete."""
-_NOT_SPACE: Final = re.compile(r"[^ \t\r\n\ufeff]")
-_SHAPE_ADVICE: Final = (
+_NON_WHITESPACE_PATTERN: Final = re.compile(r"[^ \t\r\n\ufeff]")
+_EXPECTED_STRUCTURE_ADVICE: Final = (
     'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
 )
 _UNPREFIXED_HEX_PATTERN: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
-_LONG_NUMBER: Final = re.compile(rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))")
+_LONG_NUMBER_PATTERN: Final = re.compile(rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))")
 """Matches a number with more digits than a float may keep. The searched text must have a space before each number."""
-_LARGE_EXPONENT: Final = re.compile(rb"e[-+]?\d{3}")
+_LARGE_EXPONENT_PATTERN: Final = re.compile(rb"e[-+]?\d{3}")
 _MAX_INTEGER_CHARACTERS: Final = 20
 
 
@@ -58,7 +58,7 @@ def _object_with_unique_keys(pairs: list[tuple[str, Any]]) -> JsonObject:
 
 
 # A number with a fraction or an exponent stays as it is written, until the type of its column is known.
-_decode: Final = json.JSONDecoder(
+_decode_json_at_offset: Final = json.JSONDecoder(
     parse_float=msgspec.Raw, object_pairs_hook=_object_with_unique_keys
 ).raw_decode
 
@@ -70,14 +70,19 @@ class _JsonScanner:
     """
 
     def __init__(self, text: TextIO, name: str) -> None:
-        self._text, self._name = text, name
-        self._buffer, self._buffer_offset, self._dropped_characters, self._lines = "", 0, 0, 1
+        self._text_stream, self._file_name = text, name
+        self._buffer, self._buffer_offset, self._characters_before_buffer, self._buffer_start_line_number = (
+            "",
+            0,
+            0,
+            1,
+        )
 
     @property
     def position(self) -> int:
-        return self._dropped_characters + self._buffer_offset
+        return self._characters_before_buffer + self._buffer_offset
 
-    def records(self) -> Iterator[JsonObject]:
+    def read_records(self) -> Iterator[JsonObject]:
         """Yield the objects at the top level, and those in arrays at the top level."""
         while character := self.peek():
             if character != "[":
@@ -89,42 +94,44 @@ class _JsonScanner:
                 if self.peek() == ",":
                     self._buffer_offset += 1
                 elif self.peek() != "]":
-                    raise self._error("expected ',' or ']'", self._buffer_offset)
+                    raise self._syntax_error("expected ',' or ']'", self._buffer_offset)
             self._buffer_offset += 1
 
     def peek(self) -> str:
         """Skip white space and return the next character, or "" at the end."""
-        while not (found := _NOT_SPACE.search(self._buffer, self._buffer_offset)):
+        while not (found := _NON_WHITESPACE_PATTERN.search(self._buffer, self._buffer_offset)):
             self._buffer_offset = len(self._buffer)
-            if not self._fill():
+            if not self._fill_buffer():
                 return ""
         self._buffer_offset = found.start()
         return found[0]
 
     def _parse_object(self) -> JsonObject:
         if self.peek() != "{":
-            raise self._error("expected an object", self._buffer_offset, _SHAPE_ADVICE)
+            raise self._syntax_error("expected an object", self._buffer_offset, _EXPECTED_STRUCTURE_ADVICE)
         while True:
             try:
-                record, self._buffer_offset = _decode(self._buffer, self._buffer_offset)
+                record, self._buffer_offset = _decode_json_at_offset(self._buffer, self._buffer_offset)
             except json.JSONDecodeError as error:
                 is_cut = error.pos > len(self._buffer) - _INCOMPLETE_TOKEN_CHARACTERS or error.msg.startswith(
                     "Unterminated"
                 )
-                if not (is_cut and self._fill()):
-                    raise self._error(error.msg.removesuffix(" at"), error.pos) from None
+                if not (is_cut and self._fill_buffer()):
+                    raise self._syntax_error(error.msg.removesuffix(" at"), error.pos) from None
             except _RepeatedKeyError as error:
-                problem = f"the key {excerpt(error.args[0])} has two values in the object"
-                raise self._error(problem, self._buffer_offset, "Rename or remove one of them.") from None
+                problem = f"the key {quote_excerpt(error.args[0])} has two values in the object"
+                raise self._syntax_error(
+                    problem, self._buffer_offset, "Rename or remove one of them."
+                ) from None
             except (ValueError, RecursionError):
-                raise self._error(
+                raise self._syntax_error(
                     "a number is too long, or the nesting is too deep", self._buffer_offset
                 ) from None
             else:
                 assert isinstance(record, dict)
                 return record
 
-    def _fill(self) -> bool:
+    def _fill_buffer(self) -> bool:
         """Read more text into the buffer, and return False at the end of the file.
 
         Each read at least doubles the unparsed text, so that a large object takes linear time.
@@ -132,31 +139,38 @@ class _JsonScanner:
         pending = len(self._buffer) - self._buffer_offset
         if pending > limits.ROW_BYTES:
             raise LimitExceeded(
-                f"an object in {self._name}", pending, limits.ROW_BYTES, "characters", _SHAPE_ADVICE
+                f"an object in {self._file_name}",
+                pending,
+                limits.ROW_BYTES,
+                "characters",
+                _EXPECTED_STRUCTURE_ADVICE,
             )
-        more = self._text.read(max(_BLOCK_CHARACTERS, pending))
+        more = self._text_stream.read(max(_BLOCK_CHARACTERS, pending))
         if more:
-            self._lines += self._buffer.count("\n", 0, self._buffer_offset)
-            self._buffer, self._dropped_characters, self._buffer_offset = (
+            self._buffer_start_line_number += self._buffer.count("\n", 0, self._buffer_offset)
+            self._buffer, self._characters_before_buffer, self._buffer_offset = (
                 self._buffer[self._buffer_offset :] + more,
                 self.position,
                 0,
             )
         return bool(more)
 
-    def _error(self, problem: str, at: int, advice: str = "") -> ParameterError:
-        line, rest = self._lines + self._buffer.count("\n", 0, at), self._buffer[at : at + 100]
+    def _syntax_error(self, problem: str, at: int, advice: str = "") -> ParameterError:
+        line, rest = (
+            self._buffer_start_line_number + self._buffer.count("\n", 0, at),
+            self._buffer[at : at + 100],
+        )
         if not rest:
             return ParameterError(
-                f"{self._name} ends too early, in line {line}", "Check that the file is complete."
+                f"{self._file_name} ends too early, in line {line}", "Check that the file is complete."
             )
         return ParameterError(
-            f"cannot read line {line} of {self._name} as JSON: {problem} at {excerpt(rest.splitlines()[0])}",
+            f"cannot read line {line} of {self._file_name} as JSON: {problem} at {quote_excerpt(rest.splitlines()[0])}",
             advice,
         )
 
 
-def json_batches(
+def read_json_batches(
     file: TextFile, target: TargetTable, options: ReadOptions, notes: list[str], *, is_document: bool
 ) -> Iterator[ColumnBatch]:
     """Yield a JSON file's rows as batches. Except in JSON Lines, a single top-level object may wrap the rows."""
@@ -169,19 +183,19 @@ def json_batches(
         block: list[JsonObject] = []
         keys: set[str] = set()
         end, empty = _BLOCK_CHARACTERS, 0
-        for record in unwrapped(scanner.records(), target, options.key, notes, is_object=is_object):
+        for record in unwrap_rows(scanner.read_records(), target, options.key, notes, is_object=is_object):
             if record:
                 block.append(record)
                 keys.update(record)
             else:
                 empty += 1
-            if scanner.position > end or len(block) * len(keys) > limits.LOAD_CHUNK_VALUES:
-                yield columns.batch(block)
+            if scanner.position > end or len(block) * len(keys) > limits.TABLE_LOAD_CHUNK_VALUES:
+                yield columns.build_batch(block)
                 block, keys, end = [], set(), scanner.position + _BLOCK_CHARACTERS
-                check_empty_rows(file.name, empty, columns.rows)
-                file.report()
-        yield columns.batch(block)
-        check_empty_rows(file.name, empty, columns.rows)
+                check_empty_row_limit(file.name, empty, columns.rows)
+                file.report_progress()
+        yield columns.build_batch(block)
+        check_empty_row_limit(file.name, empty, columns.rows)
         if empty:
             notes.append(f"Empty objects were skipped: {empty:,}.")
 
@@ -190,51 +204,55 @@ class _BatchBuilder:
     """Converts JSON objects to batches of columns. Keys that differ only in case are one column, as in SQLite."""
 
     def __init__(self, target: TargetTable, options: ReadOptions, notes: list[str]) -> None:
-        self._target, self._options, self._notes = target, options, notes
+        self._target_table, self._options, self._user_notes = target, options, notes
         self._columns_by_key: dict[str, _JsonColumnDecoder] = {}
-        self._columns_by_folded_name: dict[bytes, _JsonColumnDecoder] = {}
+        self._columns_by_casefolded_name: dict[bytes, _JsonColumnDecoder] = {}
         self.rows = 0
 
-    def batch(self, records: Sequence[JsonObject]) -> ColumnBatch:
+    def build_batch(self, records: Sequence[JsonObject]) -> ColumnBatch:
         """Convert the next JSON objects to a batch of columns."""
         spellings: dict[_JsonColumnDecoder, list[str]] = {}
         for key in dict.fromkeys(chain.from_iterable(records)):
-            spellings.setdefault(self._columns_by_key.get(key) or self._add(key), []).append(key)
+            spellings.setdefault(self._columns_by_key.get(key) or self._add_column_for_key(key), []).append(
+                key
+            )
         batch = {}
         for column, keys in spellings.items():
             found = (
                 [one.get(keys[0]) for one in records]
                 if len(keys) == 1
-                else self._merge_key_spellings(records, keys)
+                else self._merge_keys_differing_in_case(records, keys)
             )
             values = column.convert(found, self.rows + 1)
-            if (existing := self._target.column(column.name)) and existing.has_default:
+            if (existing := self._target_table.column(column.name)) and existing.has_default:
                 absent = [at for at, one in enumerate(records) if one.keys().isdisjoint(keys)]
-                values = ColumnValues(values.kinds, values.values, absent=absent)
+                values = ColumnValues(values.value_kinds, values.values, default_value_positions=absent)
             batch[column.name] = values
         self.rows += len(records)
         return batch
 
-    def _add(self, key: str) -> _JsonColumnDecoder:
+    def _add_column_for_key(self, key: str) -> _JsonColumnDecoder:
         check_column_names([key])
-        if column := self._columns_by_folded_name.get(fold(key)):
-            self._notes.append(
-                f"The keys {excerpt(column.name)} and {excerpt(key)} were loaded into one column."
+        if column := self._columns_by_casefolded_name.get(casefold_identifier(key)):
+            self._user_notes.append(
+                f"The keys {quote_excerpt(column.name)} and {quote_excerpt(key)} were loaded into one column."
             )
         else:
-            check_column_count(len(self._columns_by_folded_name) + 1)
-            wanted = self._target.wanted(key, self._options)
-            column = self._columns_by_folded_name[fold(key)] = _JsonColumnDecoder(key, wanted, self._notes)
+            check_column_count(len(self._columns_by_casefolded_name) + 1)
+            wanted = self._target_table.target_type_for(key, self._options)
+            column = self._columns_by_casefolded_name[casefold_identifier(key)] = _JsonColumnDecoder(
+                key, wanted, self._user_notes
+            )
         self._columns_by_key[key] = column
         return column
 
-    def _merge_key_spellings(self, records: Sequence[JsonObject], keys: Sequence[str]) -> list[Any]:
+    def _merge_keys_differing_in_case(self, records: Sequence[JsonObject], keys: Sequence[str]) -> list[Any]:
         found = []
         for row, record in enumerate(records, self.rows + 1):
             present = [key for key in keys if key in record]
             if len(present) > 1:
                 raise ParameterError(
-                    f"row {row} has both {excerpt(present[0])} and {excerpt(present[1])}; "
+                    f"row {row} has both {quote_excerpt(present[0])} and {quote_excerpt(present[1])}; "
                     "SQLite ignores the case of names",
                     "Rename one of them.",
                 )
@@ -246,8 +264,8 @@ class _JsonColumnDecoder:
     """Decodes the JSON values of one column. `RowEncoder` then converts them to the column's type."""
 
     def __init__(self, name: str, wanted: TargetType | None, notes: list[str]) -> None:
-        self.name, self._target_type, self._notes = name, wanted, notes
-        self._has_values = self._has_noted_rounding = False
+        self.name, self._target_type, self._user_notes = name, wanted, notes
+        self._has_values = self._has_warned_about_rounding = False
         self._has_encoded_blobs: bool | None = None
 
     def convert(self, found: list[Any], first_row: int) -> ColumnValues:
@@ -255,24 +273,25 @@ class _JsonColumnDecoder:
         if not self._has_values and (first := next((one for one in found if one is not None), None)):
             self._has_values = True
             if self._target_type is None and (
-                note := date_note(self.name, first) or blob_note(self.name, first)
+                note := non_iso_date_warning(self.name, first) or encoded_blob_warning(self.name, first)
             ):
-                self._notes.append(note)
+                self._user_notes.append(note)
         if self._target_type in (TargetType.BLOB, TargetType.VECTOR):
             found = self._decode_blobs(found, first_row, self._target_type)
         types = set(map(type, found))
         if msgspec.Raw in types:
             found = self._decode_numbers(found)
         if (
-            types - {msgspec.Raw} <= PLAIN_TYPES
-            and ValueKinds.LARGE not in (values := ColumnValues.of(found)).kinds
+            types - {msgspec.Raw} <= SQLITE_VALUE_TYPES
+            and ValueKinds.LARGE not in (values := ColumnValues.from_values(found)).value_kinds
         ):
             return values
         try:
-            return ColumnValues.of([_to_sqlite_value(one) for one in found])
+            return ColumnValues.from_values([_to_sqlite_value(one) for one in found])
         except (UnicodeError, RecursionError):
             raise ParameterError(
-                f"column {excerpt(self.name)} has a value with half of a Unicode surrogate pair, or nested too deeply"
+                f"column {quote_excerpt(self.name)} has a value with half of a "
+                "Unicode surrogate pair, or nested too deeply"
             ) from None
 
     def _decode_numbers(self, found: list[Any]) -> list[Any]:
@@ -280,15 +299,17 @@ class _JsonColumnDecoder:
         if self._target_type is TargetType.TEXT:
             return [_number_text(one) if type(one) is msgspec.Raw else one for one in found]
         numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
-        if _LONG_NUMBER.search(joined := b" ".join([b"", *numbers])) or _LARGE_EXPONENT.search(
-            joined.lower()
-        ):
+        if _LONG_NUMBER_PATTERN.search(
+            joined := b" ".join([b"", *numbers])
+        ) or _LARGE_EXPONENT_PATTERN.search(joined.lower()):
             if self._target_type in (TargetType.INTEGER, TargetType.NUMERIC):
                 found = [_to_exact_integer(one) if type(one) is msgspec.Raw else one for one in found]
             written = (_number_text(one) for one in found if type(one) is msgspec.Raw)
-            if not self._has_noted_rounding and (rounded := next(filter(loses_digits_as_real, written), "")):
-                self._has_noted_rounding = True
-                self._notes.append(rounding_note(self.name, rounded))
+            if not self._has_warned_about_rounding and (
+                rounded := next(filter(loses_digits_as_real, written), "")
+            ):
+                self._has_warned_about_rounding = True
+                self._user_notes.append(rounding_warning_text(self.name, rounded))
         elif len(numbers) == len(found):
             return list(map(float, found))
         return [float(one) if type(one) is msgspec.Raw else one for one in found]
@@ -314,14 +335,17 @@ class _JsonColumnDecoder:
             if all(
                 isinstance(found[at], str) and _UNPREFIXED_HEX_PATTERN.fullmatch(found[at]) for at in present
             ):
-                problem = f"row {first_row + present[0]} has {excerpt(found[present[0]])}, which can be hex or base64"
+                problem = (
+                    f"row {first_row + present[0]} has {quote_excerpt(found[present[0]])}, "
+                    "which can be hex or base64"
+                )
                 raise type_mismatch_error(
                     self.name, wanted, problem, "Write hexadecimal BLOBs as \\x00ff or X'00ff'."
                 )
             self._has_encoded_blobs = True
             notation = "base64" if isinstance(found[present[0]], str) else "lists of bytes"
-            self._notes.append(
-                f"Column {excerpt(self.name)} is {wanted}, so its values were read as {notation}."
+            self._user_notes.append(
+                f"Column {quote_excerpt(self.name)} is {wanted}, so its values were read as {notation}."
             )
         return decoded
 

@@ -7,7 +7,7 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from raylite.policies.errors import ParameterError
-from raylite.router.features.files.tables.options import excerpt
+from raylite.router.features.files.tables.options import quote_excerpt
 from raylite.router.features.files.tables.target import TargetTable, check_column_names, format_name_list
 
 JsonObject = dict[str, Any]
@@ -15,10 +15,10 @@ JsonObject = dict[str, Any]
 _COMMON_ENVELOPE_KEYS: Final = frozenset({"data", "items", "records", "result", "results", "rows"})
 _QUERY_RESULT_KEYS: Final = frozenset({"results", "success", "meta"})
 _MAX_ENVELOPE_DEPTH: Final = 3
-_ONE_ROW_ADVICE: Final = "To load the object as one row, pass `kind='jsonl'` or `--format jsonl`."
+_LOAD_AS_ONE_ROW_ADVICE: Final = "To load the object as one row, pass `kind='jsonl'` or `--format jsonl`."
 
 
-def unwrapped(
+def unwrap_rows(
     records: Iterator[JsonObject], target: TargetTable, key: str | None, notes: list[str], *, is_object: bool
 ) -> Iterator[JsonObject]:
     """Return the row objects of a JSON file, unwrapping an envelope such as `{"data": [...]}` if there is one.
@@ -38,7 +38,7 @@ def unwrapped(
     records = chain(first, records)
     if first and _is_query_result(first[0]) and not target.column("results"):
         notes.append("The file holds the result of a query, so the rows were taken from the key 'results'.")
-        return _rows_of_results(records)
+        return _rows_of_query_results(records)
     return records
 
 
@@ -47,7 +47,7 @@ def _rows_at_key(document: JsonObject, key: str) -> list[JsonObject]:
     if key not in arrays:
         others = dict(_find_object_arrays(document, _MAX_ENVELOPE_DEPTH))
         raise ParameterError(
-            f"an object in the file has no array of objects under the key {excerpt(key)}",
+            f"an object in the file has no array of objects under the key {quote_excerpt(key)}",
             f"The keys with such arrays are {format_name_list([*others])}."
             if others
             else "Omit `key=` or `--key`.",
@@ -64,13 +64,14 @@ def _find_rows(document: JsonObject, target: TargetTable, notes: list[str]) -> l
     if len(keys) > 1:
         raise ParameterError(
             f"the file's object has several arrays of objects: {format_name_list(keys)}",
-            f"Choose one with `key=` or `--key`. {_ONE_ROW_ADVICE}",
+            f"Choose one with `key=` or `--key`. {_LOAD_AS_ONE_ROW_ADVICE}",
         )
     if not keys:
         notes.append("The file holds a single object, which was loaded as one row.")
         return [document]
     notes.append(
-        f"The rows were taken from the key {excerpt(keys[0])}, and other keys were ignored. {_ONE_ROW_ADVICE}"
+        f"The rows were taken from the key {quote_excerpt(keys[0])}, and other "
+        f"keys were ignored. {_LOAD_AS_ONE_ROW_ADVICE}"
     )
     return arrays[keys[0]]
 
@@ -89,10 +90,10 @@ def _is_query_result(record: JsonObject) -> bool:
     return record.keys() >= _QUERY_RESULT_KEYS and isinstance(record["results"], list | dict)
 
 
-def _rows_of_results(results: Iterator[JsonObject]) -> Iterator[JsonObject]:
+def _rows_of_query_results(results: Iterator[JsonObject]) -> Iterator[JsonObject]:
     has_rows = False
     for result in results:
-        rows = _rows_of_result(result)
+        rows = _rows_of_query_result(result)
         if rows and has_rows:
             raise ParameterError(
                 "the file holds the rows of several statements",
@@ -102,7 +103,7 @@ def _rows_of_results(results: Iterator[JsonObject]) -> Iterator[JsonObject]:
         yield from rows
 
 
-def _rows_of_result(result: JsonObject) -> list[JsonObject]:
+def _rows_of_query_result(result: JsonObject) -> list[JsonObject]:
     match result:
         case {"columns": list(names), "rows": list(rows)} | {
             "results": {"columns": list(names), "rows": list(rows)}

@@ -14,7 +14,7 @@ HEX_BLOB_PATTERN: Final = r"^(?:\\x(?:[0-9a-fA-F]{2})*|[xX]'(?:[0-9a-fA-F]{2})*'
 """Matches a hexadecimal BLOB, written as in PostgreSQL and raylite's exports, or as an SQL literal."""
 MAX_REAL_DIGITS: Final = 17
 """The maximum number of significant decimal digits that are needed to write a REAL exactly."""
-SET_DECIMAL_ADVICE: Final = "Set the decimal separator with `decimal=` or `--decimal`."
+SET_DECIMAL_SEPARATOR_ADVICE: Final = "Set the decimal separator with `decimal=` or `--decimal`."
 _HEX_DIGITS: Final = re.compile(r"\\x([0-9a-fA-F]*)|[xX]'([0-9a-fA-F]*)'")
 
 

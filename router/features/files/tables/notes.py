@@ -6,41 +6,42 @@ import re
 from typing import Final
 
 from raylite.router.features.files.tables.notation import parse_hex_blob
-from raylite.router.features.files.tables.options import excerpt, format_type_option
+from raylite.router.features.files.tables.options import format_type_option, quote_excerpt
 
-_LOCAL_DATE: Final = re.compile(
+_NON_ISO_DATE_PATTERN: Final = re.compile(
     r"(?:\d\d?[./-]\d\d?[./-]\d{4}|\d{4}/\d\d?/\d\d?|\d\d?[ -][A-Z][a-z]{2}[ -]\d{4})\b"
 )
-_PADDED_BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)")
+_PADDED_BASE64_PATTERN: Final = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)")
 
 
-def date_note(column: str, value: object) -> str:
+def non_iso_date_warning(column: str, value: object) -> str:
     """Return a warning for the user if the value is a date in a format that SQLite cannot parse, or else ""."""
-    if not (isinstance(value, str) and _LOCAL_DATE.match(value)):
+    if not (isinstance(value, str) and _NON_ISO_DATE_PATTERN.match(value)):
         return ""
     return (
-        f"Column {excerpt(column)} keeps dates such as {excerpt(value)} as they are written. "
+        f"Column {quote_excerpt(column)} keeps dates such as {quote_excerpt(value)} as they are written. "
         "SQLite's date functions and sorting need YYYY-MM-DD."
     )
 
 
-def blob_note(column: str, value: object) -> str:
+def encoded_blob_warning(column: str, value: object) -> str:
     """Return a warning for the user if the value is text that looks like an encoded BLOB, or else ""."""
     if not (
-        isinstance(value, str) and (parse_hex_blob(value) is not None or _PADDED_BASE64.fullmatch(value))
+        isinstance(value, str)
+        and (parse_hex_blob(value) is not None or _PADDED_BASE64_PATTERN.fullmatch(value))
     ):
         return ""
     return (
-        f"Column {excerpt(column)} keeps text such as {excerpt(value)} as it is written. "
+        f"Column {quote_excerpt(column)} keeps text such as {quote_excerpt(value)} as it is written. "
         f"To decode BLOBs, pass {format_type_option(column, 'BLOB')}."
     )
 
 
-def boolean_note(column: str, value: object) -> str:
+def boolean_text_warning(column: str, value: object) -> str:
     """Return a warning for the user if the value is a boolean word, which SQLite treats as text, or else ""."""
     if not (isinstance(value, str) and value.lower() in ("true", "false")):
         return ""
     return (
-        f"Column {excerpt(column)} keeps {excerpt(value)} as text. "
+        f"Column {quote_excerpt(column)} keeps {quote_excerpt(value)} as text. "
         f"To store 1 and 0, pass {format_type_option(column, 'BOOLEAN')}."
     )

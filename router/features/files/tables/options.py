@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.table_load import ColumnType, fold
+from raylite.policies.features.table_load import ColumnType, casefold_identifier
 
-_DELIMITER_NAMES: Final = {"tab": "\t", "\\t": "\t"}
+_DELIMITER_BY_ALIAS: Final = {"tab": "\t", "\\t": "\t"}
 _EXCERPT_CHARACTERS: Final = 60
 
 
@@ -94,7 +94,7 @@ class ReadOptions(msgspec.Struct):
                     "Use a name such as 'utf-8', 'cp1252' or 'shift_jis'.",
                 ) from None
         if self.delimiter is not None:
-            self.delimiter = _DELIMITER_NAMES.get(self.delimiter, self.delimiter)
+            self.delimiter = _DELIMITER_BY_ALIAS.get(self.delimiter, self.delimiter)
             if len(self.delimiter) != 1 or self.delimiter in '"\r\n\0' or not self.delimiter.isascii():
                 raise ParameterError(
                     f"the delimiter must be one ASCII character other than a quote, not {self.delimiter!r}"
@@ -107,17 +107,21 @@ class ReadOptions(msgspec.Struct):
             if not isinstance(value, str | None):
                 raise ParameterError(f"the {option} must be a name, not {value!r}")
 
-    def type_of(self, column: str) -> TargetType | None:
+    def requested_column_type(self, column: str) -> TargetType | None:
         """Return the type that the caller chose for a column, if any."""
-        chosen = (kind for name, kind in self.types.items() if fold(name) == fold(column))
+        chosen = (
+            kind
+            for name, kind in self.types.items()
+            if casefold_identifier(name) == casefold_identifier(column)
+        )
         return next((TargetType(kind.upper()) for kind in chosen), None)
 
 
 def format_type_option(column: str, kind: str) -> str:
     """Format the Python argument and the CLI flag that set a column's type, for use in a message."""
-    return f"`types={{{excerpt(column)}: {kind!r}}}` or `--type`"
+    return f"`types={{{quote_excerpt(column)}: {kind!r}}}` or `--type`"
 
 
-def excerpt(text: str) -> str:
+def quote_excerpt(text: str) -> str:
     """Quote a user's text for a message, shortened and with control characters escaped."""
     return repr(text) if len(text) <= _EXCERPT_CHARACTERS else f"{text[:_EXCERPT_CHARACTERS]!r}..."

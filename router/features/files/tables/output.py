@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, Self
 
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies.features.table_load import ColumnType
 from raylite.router.features.files.tables.formats import Format
@@ -23,7 +23,7 @@ from raylite.router.features.files.tables.writers import (
     Rows,
     TableWriter,
 )
-from raylite.router.features.files.transfer.local_files import ExportDestination, compressing
+from raylite.router.features.files.transfer.local_files import ExportDestination, open_gzip_writer
 
 
 class TableOutput:
@@ -32,14 +32,14 @@ class TableOutput:
     _writer: TableWriter
     _raw_file: BinaryIO
 
-    def __init__(self, path: Path, table_format: Format, stop: Stop) -> None:
-        self._path, self._format, self._stop = path, table_format, stop
+    def __init__(self, path: Path, table_format: Format, stop: CancellationToken) -> None:
+        self._path, self._format, self._cancellation_token = path, table_format, stop
         self._open_files = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as undo:
-            self._destination = undo.enter_context(ExportDestination(self._path, self._stop))
-            self._temporary_path = self._destination.temporary()
+            self._destination = undo.enter_context(ExportDestination(self._path, self._cancellation_token))
+            self._temporary_path = self._destination.new_temporary_path()
             self._cleanup = undo.pop_all()
         return self
 
@@ -53,7 +53,7 @@ class TableOutput:
             self._raw_file = self._open_files.enter_context(self._temporary_path.open("xb"))
             file: BinaryIO = self._raw_file
             if self._path.suffix.lower() == ".gz":
-                file = self._open_files.enter_context(compressing(file))
+                file = self._open_files.enter_context(open_gzip_writer(file))
             if self._format is Format.PARQUET:
                 found = {name: table.column(name) for name in columns}
                 declared = {name: (one and one.affinity) or ColumnType.ANY for name, one in found.items()}
@@ -77,6 +77,6 @@ class TableOutput:
     def finish(self) -> int:
         """Complete the file and move it to its path, or copy it to the pipe. Return its size."""
         with translate_file_errors(self._path):
-            self._writer.finish(self._stop.check)
+            self._writer.finish(self._cancellation_token.raise_if_cancelled_or_expired)
             self._open_files.close()
-        return self._destination.deliver(self._temporary_path)
+        return self._destination.move_into_place(self._temporary_path)

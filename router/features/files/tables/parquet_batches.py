@@ -14,19 +14,19 @@ from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.tables.arrow_batches import ArrowSource, compute, normalize_time_text
 from raylite.router.features.files.tables.arrow_sizes import (
-    decoded_bytes,
+    decoded_size_bytes,
     largest_value_bytes,
-    leaves,
+    leaf_arrays,
     rows_per_batch,
 )
 from raylite.router.features.files.tables.batches import ColumnBatch
-from raylite.router.features.files.tables.options import excerpt
+from raylite.router.features.files.tables.options import quote_excerpt
 
 _BUFFER_BYTES: Final = 64 << 10
 _MAX_DECODED_BYTES_PER_READ: Final = 16 << 20
 """The size limit for the rows of one read, assuming that each row has the largest values of its row group."""
 _SAMPLE_ROWS: Final = 256
-_NUMBER_BYTES: Final = 8
+_BYTES_PER_NUMERIC_VALUE: Final = 8
 _VALUE_OVERHEAD_BYTES: Final = 5
 """An upper bound on the bytes that the length of a text value and its null flag take in a Parquet page."""
 
@@ -34,9 +34,9 @@ _VALUE_OVERHEAD_BYTES: Final = 5
 class _RowGroupSize(NamedTuple):
     """Lower and upper estimates of a Parquet row group's decoded size, from its metadata and dictionaries."""
 
-    least_bytes: int
-    most_bytes: int
-    repetitive: list[str]
+    min_bytes: int
+    max_bytes: int
+    highly_compressed_columns: list[str]
     """The columns whose decoded values may be much larger than their stored pages, because values repeat."""
 
 
@@ -48,25 +48,27 @@ class ParquetFile:
 
     _file: pa.NativeFile
     _metadata: Any = None
-    _rows: int
+    _row_count: int
 
     def __init__(self, path: Path, name: str, source: ArrowSource, advance: Callable[[float], None]) -> None:
-        self._path, self._name, self._arrow_source, self._on_progress = path, name, source, advance
+        self._path, self._file_name, self._arrow_source, self._on_progress = path, name, source, advance
 
-    def batches(self) -> Iterator[ColumnBatch]:
+    def read_batches(self) -> Iterator[ColumnBatch]:
         """Yield the rows. Raise `ParameterError` if the file is corrupt, and `LimitExceeded` if it is too large."""
         try:
             with pa.OSFile(str(self._path), "rb") as self._file:
                 reader = self._open_reader()
                 self._metadata = reader.metadata
                 # Some writers leave the file's own count of rows at 0.
-                self._rows = sum(self._metadata.row_group(at).num_rows for at in range(reader.num_row_groups))
-                yield from self._arrow_source.from_stream(
-                    reader.schema_arrow, self._record_batches(reader), self._rows
+                self._row_count = sum(
+                    self._metadata.row_group(at).num_rows for at in range(reader.num_row_groups)
+                )
+                yield from self._arrow_source.batches_from_stream(
+                    reader.schema_arrow, self._record_batches(reader), self._row_count
                 )
         except (pa.ArrowException, OSError, UnicodeError) as error:
             reason = " ".join(str(error).split())[:200]
-            raise ParameterError(f"cannot read {self._name} as a Parquet file: {reason!r}") from error
+            raise ParameterError(f"cannot read {self._file_name} as a Parquet file: {reason!r}") from error
 
     def _open_reader(self, int96_unit: str = "us", read_dictionary: Any = None) -> Any:
         """Open an Arrow reader. With the unit "ns", INT96 timestamps wrap around outside the years 1677 to 2262."""
@@ -77,15 +79,13 @@ class ParquetFile:
 
     def _record_batches(self, reader: Any) -> Iterator[pa.RecordBatch]:
         groups = [self._row_group_size(number) for number in range(self._metadata.num_row_groups)]
-        self._check_size(groups, len(reader.schema_arrow))
+        self._check_decoded_size_limit(groups, len(reader.schema_arrow))
         int96, done = self._int96_columns(reader.schema_arrow), 0
         is_from_arrow = (self._metadata.created_by or "").startswith("parquet-cpp")
         for number, group in enumerate(groups):
             stored = self._metadata.row_group(number)
             step = rows_per_batch(stored.num_rows, stored.num_columns, stored.total_byte_size)
-            step = max(
-                1, min(step, _MAX_DECODED_BYTES_PER_READ * stored.num_rows // max(1, group.most_bytes))
-            )
+            step = max(1, min(step, _MAX_DECODED_BYTES_PER_READ * stored.num_rows // max(1, group.max_bytes)))
             wrapped = (
                 _read_row_group(self._open_reader("ns"), number, step, int96)
                 if int96
@@ -97,10 +97,10 @@ class ParquetFile:
                 else:
                     yield _restore_nanoseconds(batch, finer.select(int96), is_from_arrow=is_from_arrow)
                 done += batch.num_rows
-                self._on_progress(done / max(done, self._rows, 1))
-        if done != self._rows:
+                self._on_progress(done / max(done, self._row_count, 1))
+        if done != self._row_count:
             raise ParameterError(
-                f"{self._name} is damaged: it has {done:,} rows, but its metadata says {self._rows:,}"
+                f"{self._file_name} is damaged: it has {done:,} rows, but its metadata says {self._row_count:,}"
             )
 
     def _int96_columns(self, schema: pa.Schema) -> list[str]:
@@ -109,7 +109,9 @@ class ParquetFile:
         plain = [one.name for one in schema if pa.types.is_timestamp(one.type) and one.name in paths]
         for path in paths:
             if path not in plain:
-                self._arrow_source.note(path, "has nested INT96 timestamps, which were cut to microseconds.")
+                self._arrow_source.add_user_note(
+                    path, "has nested INT96 timestamps, which were cut to microseconds."
+                )
         return plain
 
     def _row_group_size(self, number: int) -> _RowGroupSize:
@@ -121,7 +123,7 @@ class ParquetFile:
             if chunk.physical_type == "BYTE_ARRAY" and not chunk.has_dictionary_page:
                 size = max(0, chunk.total_uncompressed_size - _VALUE_OVERHEAD_BYTES * chunk.num_values)
                 if stored.num_rows and (average := size // stored.num_rows) > limits.VALUE_BYTES:
-                    what = f"a value in column {excerpt(chunk.path_in_schema)} of {self._name}"
+                    what = f"a value in column {quote_excerpt(chunk.path_in_schema)} of {self._file_name}"
                     advice = "Store large values outside the database."
                     raise LimitExceeded(what, average, limits.VALUE_BYTES, "bytes", advice)
                 least += size
@@ -131,9 +133,9 @@ class ParquetFile:
             width = (
                 _sample_largest_value_bytes(reader, number, chunk) or self._metadata.schema.column(at).length
             )
-            size = chunk.num_values * max(width, _NUMBER_BYTES)
+            size = chunk.num_values * max(width, _BYTES_PER_NUMERIC_VALUE)
             most += max(size, chunk.total_uncompressed_size)
-            if _has_dictionary(chunk) and size > _NUMBER_BYTES * chunk.total_uncompressed_size:
+            if _has_dictionary(chunk) and size > _BYTES_PER_NUMERIC_VALUE * chunk.total_uncompressed_size:
                 repetitive.append(chunk.path_in_schema)
         return _RowGroupSize(least, most, repetitive)
 
@@ -143,23 +145,28 @@ class ParquetFile:
         columns = [at for at in range(stored.num_columns) if _has_dictionary(stored.column(at))]
         return self._open_reader(read_dictionary=columns)
 
-    def _check_size(self, groups: list[_RowGroupSize], columns: int) -> None:
+    def _check_decoded_size_limit(self, groups: list[_RowGroupSize], columns: int) -> None:
         """Refuse a file that is too large to load, before its rows fill the temporary disk."""
-        least = self._rows * columns + sum(one.least_bytes for one in groups)
-        may_exceed = sum(one.most_bytes for one in groups) > limits.TRANSFER_BYTES
+        least = self._row_count * columns + sum(one.min_bytes for one in groups)
+        may_exceed = sum(one.max_bytes for one in groups) > limits.TRANSFER_BYTES
         counted = (
-            sum(map(decoded_bytes, batch.columns))
+            sum(map(decoded_size_bytes, batch.columns))
             for number, group in enumerate(groups)
-            if may_exceed and group.repetitive
+            if may_exceed and group.highly_compressed_columns
             for batch in _read_row_group(
-                self._open_dictionary_reader(number), number, limits.LOAD_CHUNK_VALUES, group.repetitive
+                self._open_dictionary_reader(number),
+                number,
+                limits.TABLE_LOAD_CHUNK_VALUES,
+                group.highly_compressed_columns,
             )
         )
         for size in itertools.accumulate(counted, initial=least):
             self._on_progress(0)
             if size > limits.TRANSFER_BYTES:
                 advice = "Load the data in several parts."
-                raise LimitExceeded(f"the data in {self._name}", size, limits.TRANSFER_BYTES, "bytes", advice)
+                raise LimitExceeded(
+                    f"the data in {self._file_name}", size, limits.TRANSFER_BYTES, "bytes", advice
+                )
 
 
 def _read_row_group(reader: Any, group: int, rows: int, columns: list[str] | None = None) -> Iterator[Any]:
@@ -173,7 +180,7 @@ def _sample_largest_value_bytes(reader: Any, group: int, chunk: Any) -> int:
     for rows, reads in ((1, 1), (_SAMPLE_ROWS, None)):  # the first rows may be empty
         for batch in itertools.islice(_read_row_group(reader, group, rows, [chunk.path_in_schema]), reads):
             if width := max(
-                (largest_value_bytes(leaf) for one in batch.columns for leaf in leaves(one)), default=0
+                (largest_value_bytes(leaf) for one in batch.columns for leaf in leaf_arrays(one)), default=0
             ):
                 return width
     return 0

@@ -12,9 +12,9 @@ from typing import Final
 import msgspec
 import pyarrow as pa
 
-from raylite.policies.features.table_load import fold
+from raylite.policies.features.table_load import casefold_identifier
 from raylite.router.features.files.tables.batches import INT64_RANGE, ColumnBatch, ColumnValues
-from raylite.router.features.files.tables.options import excerpt
+from raylite.router.features.files.tables.options import quote_excerpt
 from raylite.router.features.files.tables.target import TargetTable
 
 _UNNAMED_INDEX_PATTERN: Final = re.compile(r"__index_level_\d+__")
@@ -37,53 +37,63 @@ class SavedPandasIndex:
     `rows` is the source's length, or None if that is unknown or the source is only a part of the data frame.
 
     Attributes:
-        notes: What is done with the index.
+        user_notes: What is done with the index.
     """
 
     def __init__(self, schema: pa.Schema, rows: int | None, target: TargetTable) -> None:
-        self.notes: list[str] = []
+        self.user_notes: list[str] = []
         self._skipped_columns: set[str] = set()
-        self._ranges: dict[str, range] = {}
+        self._range_indexes_by_name: dict[str, range] = {}
         try:
             levels = msgspec.json.decode((schema.metadata or {}).get(b"pandas", b"{}"), type=_PandasMetadata)
         except (msgspec.DecodeError, UnicodeError):
-            self.notes.append("The pandas metadata is invalid, so an index that it describes was not loaded.")
+            self.user_notes.append(
+                "The pandas metadata is invalid, so an index that it describes was not loaded."
+            )
             return
         for level in levels.index_columns:
             if isinstance(level, _RangeIndex):
-                if level.name is not None and fold(str(level.name)) not in map(fold, schema.names):
-                    self._add_range(str(level.name), level, rows, target)
+                if level.name is not None and casefold_identifier(str(level.name)) not in map(
+                    casefold_identifier, schema.names
+                ):
+                    self._add_range_index(str(level.name), level, rows, target)
             elif (
                 _UNNAMED_INDEX_PATTERN.fullmatch(level) and level in schema.names and not target.column(level)
             ):
                 self._skipped_columns.add(level)
-                self.notes.append(
-                    f"Column {excerpt(level)} is a pandas index without a name, so it was skipped."
+                self.user_notes.append(
+                    f"Column {quote_excerpt(level)} is a pandas index without a name, so it was skipped."
                 )
 
-    def applied(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
+    def apply_to_batches(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
         """Yield the batches with a named pandas index added as a column, and with an unnamed index removed."""
         start = 0
         for batch in batches:
             end = start + max((len(one.values) for one in batch.values()), default=0)
-            index = {name: ColumnValues.of(list(keys[start:end])) for name, keys in self._ranges.items()}
+            index = {
+                name: ColumnValues.from_values(list(keys[start:end]))
+                for name, keys in self._range_indexes_by_name.items()
+            }
             yield index | {
                 name: column for name, column in batch.items() if name not in self._skipped_columns
             }
             start = end
 
-    def _add_range(self, name: str, level: _RangeIndex, rows: int | None, target: TargetTable) -> None:
+    def _add_range_index(self, name: str, level: _RangeIndex, rows: int | None, target: TargetTable) -> None:
         keys = range(level.start, level.stop, level.step or 1)
         fits = rows is not None and not keys[rows:] and len(keys) == rows
         if target.columns and not target.column(name):
-            self.notes.append(
-                f"The pandas index {excerpt(name)} was skipped, because the table lacks the column."
+            self.user_notes.append(
+                f"The pandas index {quote_excerpt(name)} was skipped, because the table lacks the column."
             )
         elif fits and level.step and all(one in INT64_RANGE for one in (*keys[:1], *keys[-1:])):
-            self._ranges[name] = keys
-            self.notes.append(f"Column {excerpt(name)} is the pandas index, which was saved as {keys}.")
+            self._range_indexes_by_name[name] = keys
+            self.user_notes.append(
+                f"Column {quote_excerpt(name)} is the pandas index, which was saved as {keys}."
+            )
         else:  # Arrow keeps the metadata when rows are filtered or split
-            self.notes.append(
-                f"The pandas index {excerpt(name)} was not loaded. It was saved as {keys}, which may not match these "
+            self.user_notes.append(
+                f"The pandas index {quote_excerpt(name)} was not loaded. It was "
+                f"saved as {keys}, which may not match these "
                 "rows. Call `reset_index()` before you save or convert the data frame."
             )

@@ -13,8 +13,8 @@ from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables.arrow_batches import ArrowSource
 from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.csv_batches import CsvSource
-from raylite.router.features.files.tables.formats import Format, choose_load_format, require_extra
-from raylite.router.features.files.tables.json_batches import json_batches
+from raylite.router.features.files.tables.formats import Format, choose_load_format, require_files_extra
+from raylite.router.features.files.tables.json_batches import read_json_batches
 from raylite.router.features.files.tables.options import ReadOptions
 from raylite.router.features.files.tables.target import TargetTable
 from raylite.router.features.files.tables.text_files import TextFile
@@ -23,16 +23,18 @@ from raylite.router.features.files.transfer.common import Step
 _PARQUET_MAGIC: Final = b"PAR1"
 _ZIP_MAGIC: Final = b"PK\x03\x04"
 _SAVE_AS_XLSX_ADVICE: Final = "Save it as .xlsx without a password, or as CSV."
-_UNPACK_ADVICE: Final = "Unpack it first. raylite reads plain and gzip files."
-_IMPORT_ADVICE: Final = "Import it with `import_file`, or with `raylite import` without `--table`."
+_UNPACK_ARCHIVE_ADVICE: Final = "Unpack it first. raylite reads plain and gzip files."
+_USE_IMPORT_INSTEAD_ADVICE: Final = (
+    "Import it with `import_file`, or with `raylite import` without `--table`."
+)
 _UNSUPPORTED_FILE_SIGNATURES: Final = (
     ((b"\xd0\xcf\x11\xe0",), "an .xls file or an encrypted Excel workbook", _SAVE_AS_XLSX_ADVICE),
-    ((b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY", b"7z\xbc\xaf"), "compressed", _UNPACK_ADVICE),
-    ((b"SQLite format 3\0",), "a SQLite database", _IMPORT_ADVICE),
+    ((b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY", b"7z\xbc\xaf"), "compressed", _UNPACK_ARCHIVE_ADVICE),
+    ((b"SQLite format 3\0",), "a SQLite database", _USE_IMPORT_INSTEAD_ADVICE),
     (
         (b"PRAGMA ", b"BEGIN TRANSACTION;", b"CREATE TABLE ", b"INSERT INTO ", b"/* raylite"),
         "SQL",
-        _IMPORT_ADVICE,
+        _USE_IMPORT_INSTEAD_ADVICE,
     ),
     ((b"ARROW1",), "an Arrow file", "Pass `pyarrow.feather.read_table(path)` to `load`."),
     (
@@ -55,22 +57,22 @@ _FORMATS_BY_OPTION: Final = {
 class SourceReader:
     """Reads the source of `Database.load`, which is a file, a data frame or Arrow data, as batches of rows.
 
-    `report` receives progress and may raise. `notes` collects the assumptions to tell the user about.
+    `report` receives progress and may raise. `user_notes` collects the assumptions to tell the user about.
     """
 
     def __init__(self, target: TargetTable, options: ReadOptions, report: Callable[[Step], None]) -> None:
-        self._target, self._options, self._report = target, options, report
+        self._target_table, self._options, self._on_progress = target, options, report
         self._arrow_source = ArrowSource(target, options)
-        self.notes: list[str] = []
+        self.user_notes: list[str] = []
 
-    def from_file(self, path: Path, name: str, scratch: Path) -> Iterator[ColumnBatch]:
+    def read_file(self, path: Path, name: str, scratch: Path) -> Iterator[ColumnBatch]:
         """Read a regular file. `name` is the path that the caller gave, and `scratch` a path for a temporary file."""
         try:
             size = path.stat().st_size
         except OSError as error:
             raise ParameterError(f"cannot read {name}: {error.strerror}") from error
-        file = TextFile(path, name, lambda done: self._report(Step("reading", done, size)))
-        head = file.head()
+        file = TextFile(path, name, lambda done: self._on_progress(Step("reading", done, size)))
+        head = file.read_first_bytes()
         for starts, what, advice in _UNSUPPORTED_FILE_SIGNATURES:
             if head.startswith(starts):
                 raise ParameterError(f"cannot load {name} into a table, because it is {what}", advice)
@@ -82,29 +84,31 @@ class SourceReader:
             )
         self._check_options(found, f"a {found} file" if found is not Format.XLSX else "an xlsx file")
         if found in (Format.PARQUET, Format.XLSX):
-            read = self._from_parquet if found is Format.PARQUET else self._from_xlsx
-            return read(path, name, lambda part: self._report(Step("reading", int(part * size), size)))
+            read = self._read_parquet if found is Format.PARQUET else self._read_xlsx
+            return read(path, name, lambda part: self._on_progress(Step("reading", int(part * size), size)))
         if head.startswith(_PARQUET_MAGIC) and b"\0" in head:
             raise ParameterError(f"{name} is a Parquet file, not {found}", "Pass `kind=` or `--format`.")
-        file.choose_encoding(self._options.encoding, self.notes)
+        file.choose_encoding(self._options.encoding, self.user_notes)
         if found in (Format.JSON, Format.JSONL):
             is_document = found is Format.JSON
-            return json_batches(file, self._target, self._options, self.notes, is_document=is_document)
-        source = CsvSource(file, self._target, self._options, self.notes)
-        return source.batches("\t" if found is Format.TSV else ",", scratch, self._report)
+            return read_json_batches(
+                file, self._target_table, self._options, self.user_notes, is_document=is_document
+            )
+        source = CsvSource(file, self._target_table, self._options, self.user_notes)
+        return source.read_batches("\t" if found is Format.TSV else ",", scratch, self._on_progress)
 
-    def from_object(self, source: Any) -> Iterator[ColumnBatch]:
+    def read_in_memory_data(self, source: Any) -> Iterator[ColumnBatch]:
         """Return the rows of a pandas data frame or of Arrow data as batches."""
         self._check_options(None, f"a {type(source).__name__}")
         pandas = sys.modules.get("pandas")
         if pandas is not None and isinstance(source, pandas.DataFrame):
-            return self._collecting_notes(self._arrow_source.from_pandas(source))
+            return self._yield_batches_and_collect_notes(self._arrow_source.batches_from_pandas(source))
         if isinstance(source, pa.Table | pa.RecordBatch):
-            return self._collecting_notes(
-                self._arrow_source.from_stream(source.schema, [source], source.num_rows)
+            return self._yield_batches_and_collect_notes(
+                self._arrow_source.batches_from_stream(source.schema, [source], source.num_rows)
             )
         if hasattr(source, "__arrow_c_stream__"):
-            return self._collecting_notes(_from_stream(source, self._arrow_source))
+            return self._yield_batches_and_collect_notes(_read_arrow_stream(source, self._arrow_source))
         is_dataset = type(source).__module__.startswith("ray.data")
         raise ParameterError(
             f"the source must be a path, a pandas DataFrame or Arrow data, not {type(source).__name__}",
@@ -113,21 +117,25 @@ class SourceReader:
             else "Pass a list of dictionaries as `pyarrow.Table.from_pylist(rows)`.",
         )
 
-    def _from_parquet(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
+    def _read_parquet(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         # Only this format needs the memory and time of the import.
         from raylite.router.features.files.tables.parquet_batches import ParquetFile  # noqa: PLC0415
 
-        return self._collecting_notes(ParquetFile(path, name, self._arrow_source, advance).batches())
+        return self._yield_batches_and_collect_notes(
+            ParquetFile(path, name, self._arrow_source, advance).read_batches()
+        )
 
-    def _from_xlsx(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
-        require_extra("reading an Excel workbook", "openpyxl")
+    def _read_xlsx(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
+        require_files_extra("reading an Excel workbook", "openpyxl")
         from raylite.router.features.files.tables.xlsx_batches import XlsxSource  # noqa: PLC0415 - as for Parquet
 
-        return XlsxSource(path, name, self._target, self._options, self.notes).batches(advance)
+        return XlsxSource(path, name, self._target_table, self._options, self.user_notes).read_batches(
+            advance
+        )
 
-    def _collecting_notes(self, batches: Iterator[ColumnBatch]) -> Iterator[ColumnBatch]:
+    def _yield_batches_and_collect_notes(self, batches: Iterator[ColumnBatch]) -> Iterator[ColumnBatch]:
         yield from batches
-        self.notes += self._arrow_source.notes.values()
+        self.user_notes += self._arrow_source.user_notes.values()
 
     def _check_options(self, found: Format | None, what: str) -> None:
         """Refuse an option that would have no effect on this source."""
@@ -137,12 +145,12 @@ class SourceReader:
                 raise ParameterError(f"the option `{option}` applies to {', '.join(formats)}, not to {what}")
 
 
-def _from_stream(source: Any, arrow: ArrowSource) -> Iterator[ColumnBatch]:
+def _read_arrow_stream(source: Any, arrow: ArrowSource) -> Iterator[ColumnBatch]:
     try:
         reader = (
             source if isinstance(source, pa.RecordBatchReader) else pa.RecordBatchReader.from_stream(source)
         )
-        yield from arrow.from_stream(reader.schema, reader, None)
+        yield from arrow.batches_from_stream(reader.schema, reader, None)
     except (pa.ArrowException, OSError) as error:
         raise ParameterError(f"cannot read the Arrow stream: {str(error)[:200]!r}") from error
 

@@ -11,9 +11,9 @@ import msgspec
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features import vectors
-from raylite.policies.features.table_load import ColumnType, fold
+from raylite.policies.features.table_load import ColumnType, casefold_identifier
 from raylite.policies.query import Value
-from raylite.router.features.files.tables.options import ReadOptions, TargetType, excerpt
+from raylite.router.features.files.tables.options import ReadOptions, TargetType, quote_excerpt
 
 COLUMNS_SQL: Final = f"""
     SELECT name, type, dflt_value IS NOT NULL, hidden, name IN (
@@ -46,24 +46,25 @@ class Column(msgspec.Struct, frozen=True):
     """A column of an existing table."""
 
     name: str
-    declared: str
+    declared_type: str
     has_default: bool
     is_generated: bool
     has_vector_index: bool
 
     @property
-    def wanted(self) -> TargetType | None:
+    def target_type(self) -> TargetType | None:
         """The type that loaded values are converted to, or None if the column has no declared type or is ANY."""
         if self.has_vector_index:
             return TargetType.VECTOR
         return next(
-            (kind for pattern, kind in _TARGET_TYPE_PATTERNS if pattern.search(self.declared.upper())), None
+            (kind for pattern, kind in _TARGET_TYPE_PATTERNS if pattern.search(self.declared_type.upper())),
+            None,
         )
 
     @property
     def affinity(self) -> ColumnType | None:
         """The type that SQLite converts values to, or None if the column has no type or is NUMERIC, such as DATE."""
-        declared = self.declared.upper()
+        declared = self.declared_type.upper()
         return next((kind for words, kind in _AFFINITIES if any(one in declared for one in words)), None)
 
 
@@ -75,28 +76,28 @@ class TargetTable:
 
     def __init__(self, table: str, described: Iterable[Sequence[Value]]) -> None:
         """Build the table's columns from `described`, the result rows of `COLUMNS_SQL`."""
-        self.table = table
+        self.table_name = table
         self.columns = {
-            fold(str(name)): Column(str(name), str(declared), *map(bool, flags))
+            casefold_identifier(str(name)): Column(str(name), str(declared), *map(bool, flags))
             for name, declared, *flags in described
         }
 
     def column(self, name: str) -> Column | None:
         """Return the column of this name, or None if there is none."""
-        return self.columns.get(fold(name))
+        return self.columns.get(casefold_identifier(name))
 
-    def wanted(self, name: str, options: ReadOptions) -> TargetType | None:
+    def target_type_for(self, name: str, options: ReadOptions) -> TargetType | None:
         """Return the type that a source column must be converted to, or None if it is inferred from the values."""
         column = self.column(name)
-        return options.type_of(name) or (column.wanted if column else None)
+        return options.requested_column_type(name) or (column.target_type if column else None)
 
-    def takes(self, name: str) -> bool:
+    def should_load_column(self, name: str) -> bool:
         """Return whether to load a column of the source. Raise `ParameterError` if the table lacks the column."""
         if (column := self.column(name)) is not None:
             return not column.is_generated
         if self.columns:
             raise ParameterError(
-                f"table {excerpt(self.table)} has no column {excerpt(name)}; its columns are "
+                f"table {quote_excerpt(self.table_name)} has no column {quote_excerpt(name)}; its columns are "
                 f"{format_name_list([one.name for one in self.columns.values()])}",
                 "Add the column to the table, or rename or remove it in the source.",
             )
@@ -111,9 +112,9 @@ def check_table_name(table: object) -> None:
 
 def check_column_count(count: int) -> None:
     """Raise `LimitExceeded` if `count` exceeds the maximum number of columns in a table."""
-    if count > limits.LOAD_COLUMNS:
+    if count > limits.MAX_TABLE_LOAD_COLUMNS:
         raise LimitExceeded(
-            "the number of columns", count, limits.LOAD_COLUMNS, "columns", "Load fewer columns."
+            "the number of columns", count, limits.MAX_TABLE_LOAD_COLUMNS, "columns", "Load fewer columns."
         )
 
 
@@ -124,19 +125,19 @@ def check_column_names(names: Sequence[str]) -> None:
     for name in names:
         if not _is_identifier(name):
             raise ParameterError(
-                f"the column name {excerpt(name)} has a NUL character or is not valid Unicode"
+                f"the column name {quote_excerpt(name)} has a NUL character or is not valid Unicode"
             )
-        if fold(name) in seen:
+        if casefold_identifier(name) in seen:
             raise ParameterError(
-                f"the source has several columns named {excerpt(name)}; SQLite ignores the case of names",
+                f"the source has several columns named {quote_excerpt(name)}; SQLite ignores the case of names",
                 "Rename one of them.",
             )
-        seen.add(fold(name))
+        seen.add(casefold_identifier(name))
 
 
 def format_name_list(names: Sequence[str]) -> str:
     """Format column names as a shortened, comma-separated list for use in a message."""
-    return ", ".join(map(excerpt, names[:_MAX_COLUMNS_IN_MESSAGE])) + (
+    return ", ".join(map(quote_excerpt, names[:_MAX_COLUMNS_IN_MESSAGE])) + (
         ", ..." if len(names) > _MAX_COLUMNS_IN_MESSAGE else ""
     )
 

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import BinaryIO, Final, TextIO
 
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.router.features.files.tables.options import excerpt
+from raylite.router.features.files.tables.options import quote_excerpt
 from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing_reader
 
 _BLOCK_BYTES: Final = 1 << 20
 _HEAD_BYTES: Final = 4096
-_EMPTY_ROWS: Final = 1 << 21
+_ALLOWED_EMPTY_ROWS: Final = 1 << 21
 """The number of empty rows that are allowed in any file: twice the maximum number of rows of an Excel sheet."""
 _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -33,7 +33,7 @@ _NOT_CP1252_PATTERN: Final = re.compile(
     r"|[A-Za-z][‚„‹¡¢£¥¶¿¼½¾]|[¹³¼¾][A-Za-zÀ-ÖØ-öø-ÿ]|[A-Za-z][“•™][A-Za-z]"
 )
 """Character sequences that appear when text in another encoding is read as Windows-1252."""
-_UTF8_CHARACTER: Final = re.compile(rb"[\xc2-\xc5][\x80-\xbf]|\xe2\x80[\x80-\xbf]")
+_UTF8_MULTIBYTE_PATTERN: Final = re.compile(rb"[\xc2-\xc5][\x80-\xbf]|\xe2\x80[\x80-\xbf]")
 """Matches UTF-8 sequences for Latin letters and punctuation, which are very unlikely in Windows-1252 text."""
 _ENCODING_ADVICE: Final = "Save the file as UTF-8, or name its encoding with `encoding=` or `--encoding`."
 
@@ -49,14 +49,14 @@ class TextFile:
         self._encoding = "utf-8"
         self._raw_file: BinaryIO | None = None
 
-    def head(self) -> bytes:
+    def read_first_bytes(self) -> bytes:
         """Return the first bytes, decompressed."""
         with self._open_bytes() as file:
             return file.read(_HEAD_BYTES)
 
     def choose_encoding(self, given: str | None, notes: list[str]) -> None:
         """Choose the encoding for `open`. Raise `ParameterError` if the text is neither Unicode nor Western."""
-        head = self.head()
+        head = self.read_first_bytes()
         if marked := next((name for mark, name in _BYTE_ORDER_MARKS if head.startswith(mark)), None):
             self._encoding = marked
         elif given is not None:
@@ -84,7 +84,7 @@ class TextFile:
                 f"line {line} of {self.name} is not valid {encoding} text", _ENCODING_ADVICE
             ) from error
 
-    def report(self) -> None:
+    def report_progress(self) -> None:
         """Report how far the open file has been read."""
         if self._raw_file is not None:
             self._on_progress(self._raw_file.tell())
@@ -123,21 +123,21 @@ class TextFile:
                 self._on_progress(0)
                 if block.isascii():
                     continue
-                if _NOT_CP1252_PATTERN.search(block.decode("cp1252", "replace")) or _UTF8_CHARACTER.search(
-                    block
-                ):
+                if _NOT_CP1252_PATTERN.search(
+                    block.decode("cp1252", "replace")
+                ) or _UTF8_MULTIBYTE_PATTERN.search(block):
                     raise ParameterError(
                         f"line {line} of {self.name} is not UTF-8 text{_encoding_hint(block)}",
                         _ENCODING_ADVICE,
                     )
 
 
-def check_empty_rows(name: str, empty: int, rows: int) -> None:
+def check_empty_row_limit(name: str, empty: int, rows: int) -> None:
     """Raise `LimitExceeded` if a file consists almost entirely of empty rows.
 
     Empty rows compress so well that a small file could take hours to read.
     """
-    if empty > (allowed := _EMPTY_ROWS + 2 * rows):
+    if empty > (allowed := _ALLOWED_EMPTY_ROWS + 2 * rows):
         raise LimitExceeded(
             f"the number of empty rows in {name}", empty, allowed, "rows", "Remove the empty rows."
         )
@@ -148,7 +148,7 @@ def _encoding_hint(block: bytes) -> str:
     lines = [one for one in block.splitlines() if not one.isascii()]
     for line in lines:
         with contextlib.suppress(UnicodeDecodeError):
-            return f", although other lines are, such as {excerpt(line.decode())}"
+            return f", although other lines are, such as {quote_excerpt(line.decode())}"
     try:
         from charset_normalizer import from_bytes  # noqa: PLC0415 - it is in an extra
     except ImportError:
@@ -156,4 +156,6 @@ def _encoding_hint(block: bytes) -> str:
     guess = from_bytes(b"\n".join(lines[:1000]), cp_isolation=_WINDOWS_ENCODINGS).best()
     if guess is None:
         return ""
-    return f"; the encoding may be {guess.encoding!r}, which gives {excerpt(str(guess).splitlines()[0])}"
+    return (
+        f"; the encoding may be {guess.encoding!r}, which gives {quote_excerpt(str(guess).splitlines()[0])}"
+    )

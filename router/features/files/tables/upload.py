@@ -13,14 +13,14 @@ import msgspec
 from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded
-from raylite.policies.features.table_load import LENGTH_FIELD_BYTES, TableLoad
+from raylite.policies.features.table_load import CHUNK_LENGTH_FIELD_BYTES, TableLoad
 
 
 def write_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None]) -> None:
     """Append encoded chunks of rows to the upload file. `check` is called after each chunk, and may raise."""
     with translate_file_errors(path), path.open("ab") as file:
         for chunk in chunks:
-            file.writelines((len(chunk).to_bytes(LENGTH_FIELD_BYTES), chunk))
+            file.writelines((len(chunk).to_bytes(CHUNK_LENGTH_FIELD_BYTES), chunk))
             if file.tell() > limits.TRANSFER_BYTES:
                 advice = "Load the data in several parts."
                 raise LimitExceeded("the data to load", file.tell(), limits.TRANSFER_BYTES, "bytes", advice)
@@ -31,4 +31,4 @@ def write_trailer(path: Path, load: TableLoad) -> None:
     """Complete the upload file by appending the `TableLoad`, which names the target table and its columns."""
     encoded = msgspec.msgpack.encode(load)
     with translate_file_errors(path), path.open("ab") as file:
-        file.writelines((encoded, len(encoded).to_bytes(LENGTH_FIELD_BYTES)))
+        file.writelines((encoded, len(encoded).to_bytes(CHUNK_LENGTH_FIELD_BYTES)))

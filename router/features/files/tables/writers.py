@@ -10,14 +10,14 @@ from typing import Any, BinaryIO, Final, Protocol
 import msgspec
 
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.table_load import LENGTH_FIELD_BYTES, ColumnType
+from raylite.policies.features.table_load import CHUNK_LENGTH_FIELD_BYTES, ColumnType
 from raylite.policies.query import Value
 from raylite.router.features.files.tables.batches import BLOB_PREFIX, ColumnValues, ValueKinds
-from raylite.router.features.files.tables.options import excerpt
+from raylite.router.features.files.tables.options import quote_excerpt
 
 Rows = Sequence[Sequence[Value]]
 
-_NEEDS_QUOTES: Final = re.compile(r'[,;\t|"\r\n]|^(?:\s|\ufeff|$)|\s$')
+_NEEDS_QUOTES_PATTERN: Final = re.compile(r'[,;\t|"\r\n]|^(?:\s|\ufeff|$)|\s$')
 """Matches a CSV field that needs quotes, such as one with any delimiter that a reader might detect."""
 _SPREADSHEET_FORMULA_PATTERN: Final = re.compile(r"\s*[=+\-@＝＋－＠]|[\t\r\n]")
 _ROW_GROUP_BYTES: Final = 16 << 20
@@ -56,7 +56,7 @@ class CsvWriter:
         if isinstance(value, str):
             if self._escape_formulas and _SPREADSHEET_FORMULA_PATTERN.match(value):
                 value = f"'{value}"
-            return '"' + value.replace('"', '""') + '"' if _NEEDS_QUOTES.search(value) else value
+            return '"' + value.replace('"', '""') + '"' if _NEEDS_QUOTES_PATTERN.search(value) else value
         if isinstance(value, bytes):
             return BLOB_PREFIX + value.hex()
         return "" if value is None else repr(value)
@@ -103,7 +103,7 @@ class ParquetWriter:
 
     def __init__(self, file: BinaryIO, columns: dict[str, ColumnType], spool: BinaryIO) -> None:
         self._file, self._columns, self._spool_file = file, columns, spool
-        self._kinds = dict.fromkeys(columns, ValueKinds.NONE)
+        self._value_kinds_by_column = dict.fromkeys(columns, ValueKinds.NONE)
 
     def write(self, rows: Rows) -> None:
         """Append rows to the spool file, and record the types of their values."""
@@ -111,16 +111,18 @@ class ParquetWriter:
             return
         columns = list(zip(*rows, strict=True))
         for name, values in zip(self._columns, columns, strict=True):
-            kinds = self._kinds[name] = self._kinds[name] | ColumnValues.of(values).kinds
+            kinds = self._value_kinds_by_column[name] = (
+                self._value_kinds_by_column[name] | ColumnValues.from_values(values).value_kinds
+            )
             if kinds and kinds.column_type is ColumnType.ANY:
                 found = [f"{one.name}".replace("LARGE", "INTEGER beyond 2^53") for one in kinds]
                 raise ParameterError(
-                    f"column {excerpt(name)} has values of several types ({', '.join(found)}), "
+                    f"column {quote_excerpt(name)} has values of several types ({', '.join(found)}), "
                     "but a Parquet column has one type",
                     "Export a view that uses CAST, or export as CSV or JSON.",
                 )
         encoded = msgspec.msgpack.encode(columns)
-        self._spool_file.writelines((len(encoded).to_bytes(LENGTH_FIELD_BYTES), encoded))
+        self._spool_file.writelines((len(encoded).to_bytes(CHUNK_LENGTH_FIELD_BYTES), encoded))
 
     def finish(self, check: Callable[[], None]) -> None:
         """Choose each column's type, and write the spooled rows as Parquet."""
@@ -130,7 +132,10 @@ class ParquetWriter:
         types: dict[ColumnType, Any] = {
             ColumnType.INTEGER: pa.int64(), ColumnType.REAL: pa.float64(), ColumnType.BLOB: pa.binary(),
         }  # fmt: skip
-        chosen = {name: self._kinds[name].column_type or declared for name, declared in self._columns.items()}
+        chosen = {
+            name: self._value_kinds_by_column[name].column_type or declared
+            for name, declared in self._columns.items()
+        }
         schema = pa.schema([(name, types.get(kind, pa.string())) for name, kind in chosen.items()])
         end = self._spool_file.tell()
         self._spool_file.seek(0)
@@ -139,7 +144,7 @@ class ParquetWriter:
                 group, group_end = [], min(end, self._spool_file.tell() + _ROW_GROUP_BYTES)
                 while self._spool_file.tell() < group_end:
                     check()
-                    length = int.from_bytes(self._spool_file.read(LENGTH_FIELD_BYTES))
+                    length = int.from_bytes(self._spool_file.read(CHUNK_LENGTH_FIELD_BYTES))
                     group.append(
                         pa.record_batch(msgspec.msgpack.decode(self._spool_file.read(length)), schema=schema)
                     )

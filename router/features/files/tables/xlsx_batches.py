@@ -28,8 +28,8 @@ from raylite.router.features.files.tables.batches import (
     ColumnValues,
 )
 from raylite.router.features.files.tables.csv_layout import CsvLayout
-from raylite.router.features.files.tables.notes import date_note
-from raylite.router.features.files.tables.options import ReadOptions, TargetType, excerpt
+from raylite.router.features.files.tables.notes import non_iso_date_warning
+from raylite.router.features.files.tables.options import ReadOptions, TargetType, quote_excerpt
 from raylite.router.features.files.tables.target import (
     TargetTable,
     check_column_count,
@@ -40,7 +40,7 @@ from raylite.router.features.files.tables.xlsx_cells import Cell, Sheet, Workboo
 
 _SAMPLE_ROWS: Final = 200
 _SAMPLE_CHARACTERS: Final = 200
-_FALSE_LEAP_DAY_SERIAL: Final = 60
+_EXCEL_1900_LEAP_DAY_SERIAL: Final = 60
 """Excel's serial number for 29 February 1900, a day that exists only in Excel."""
 _FORMAT_LITERALS_PATTERN: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].')
 _ZERO_PADDED_FORMAT_PATTERN: Final = re.compile(r"0{2,}(?:\\?[- ]0+)*")
@@ -49,12 +49,12 @@ _SEPARATORS_TO_SPACES: Final = str.maketrans("\t\r\n\0", "    ")
 _NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC, TargetType.BOOLEAN)
 
 
-class _NumberDisplay(enum.Enum):
+class _NumberFormatKind(enum.Enum):
     """The kind of value that an Excel number format displays, such as a date, a percentage or a plain number."""
 
     NUMBER = enum.auto()
     PERCENT = enum.auto()
-    PADDED = enum.auto()
+    ZERO_PADDED = enum.auto()
     DURATION = enum.auto()
     DATE = enum.auto()
     TIME = enum.auto()
@@ -71,20 +71,26 @@ class XlsxSource:
     def __init__(
         self, path: Path, name: str, target: TargetTable, options: ReadOptions, notes: list[str]
     ) -> None:
-        self._path, self._name, self._target, self._options, self._notes = path, name, target, options, notes
-        self._recorded_note_keys: set[tuple[str, str]] = set()
+        self._path, self._file_name, self._target_table, self._options, self._user_notes = (
+            path,
+            name,
+            target,
+            options,
+            notes,
+        )
+        self._reported_user_note_keys: set[tuple[str, str]] = set()
 
-    def batches(self, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
+    def read_batches(self, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         """Yield the rows. `advance` receives the fraction that was read, and may raise."""
-        with open_workbook(self._path, self._name, advance) as self._workbook:
+        with open_workbook(self._path, self._file_name, advance) as self._workbook:
             sheet = self._choose_sheet()
             with contextlib.closing(self._workbook.rows(sheet)) as all_rows:
                 rows = (one for one in all_rows if one[0].row > (self._options.skip_lines or 0))
                 sample = list(itertools.islice(rows, _SAMPLE_ROWS))
                 names, top = self._detect_columns(sample, sheet)
                 body = itertools.chain((one for one in sample if one[0].row >= top), rows)
-                yield from self._batches(body, names)
-        self._note_merged_and_hidden_cells(sheet, names, top)
+                yield from self._rows_to_batches(body, names)
+        self._warn_about_merged_and_hidden_cells(sheet, names, top)
 
     def _choose_sheet(self) -> Sheet:
         sheets, chosen = self._workbook.sheets, self._options.sheet
@@ -94,18 +100,20 @@ class XlsxSource:
                 return found[0]
             names = format_name_list([one.name for one in sheets])
             raise ParameterError(
-                f"{self._name} has no sheet {excerpt(chosen)}; its sheets are {names}", advice
+                f"{self._file_name} has no sheet {quote_excerpt(chosen)}; its sheets are {names}", advice
             )
         filled = [one for one in sheets if len(sheets) == 1 or self._has_cells(one)]
         visible = [one for one in filled if not one.is_hidden] or filled
         if not visible:
-            raise ParameterError(f"there is nothing to load, because {self._name} has no sheet with data")
+            raise ParameterError(
+                f"there is nothing to load, because {self._file_name} has no sheet with data"
+            )
         if len(visible) > 1:
             names = format_name_list([one.name for one in visible])
-            raise ParameterError(f"{self._name} has several sheets with data: {names}", advice)
+            raise ParameterError(f"{self._file_name} has several sheets with data: {names}", advice)
         if hidden := [one.name for one in filled if one is not visible[0]]:
-            self._notes.append(
-                f"Sheet {excerpt(visible[0].name)} was loaded, but not the hidden {format_name_list(hidden)}."
+            self._user_notes.append(
+                f"Sheet {quote_excerpt(visible[0].name)} was loaded, but not the hidden {format_name_list(hidden)}."
             )
         return visible[0]
 
@@ -123,27 +131,27 @@ class XlsxSource:
         texts = {number: row for number, row in texts.items() if any(map(str.strip, row.values()))}
         if not texts:
             raise ParameterError(
-                f"there is nothing to load, because sheet {excerpt(sheet.name)} has no header or rows"
+                f"there is nothing to load, because sheet {quote_excerpt(sheet.name)} has no header or rows"
             )
-        top = _detect_layout(texts, options, self._target).title_lines + 1
+        top = _detect_layout(texts, options, self._target_table).lines_before_table + 1
         if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
-            self._notes.append(
-                f"The table starts in row {top}. The text above it was skipped: {excerpt(title)}."
+            self._user_notes.append(
+                f"The table starts in row {top}. The text above it was skipped: {quote_excerpt(title)}."
             )
         # Without its title, the table may start further to the right.
         table = {number: row for number, row in texts.items() if number >= top}
-        layout = _detect_layout(table, msgspec.structs.replace(options, skip_lines=0), self._target)
-        numbers = _column_numbers(table)
+        layout = _detect_layout(table, msgspec.structs.replace(options, skip_lines=0), self._target_table)
+        numbers = _used_column_numbers(table)
         if options.header:
             header = [table[top].get(one, "") for one in numbers]
-            if options.skip_lines is None and not self._target.column(header[0].strip()):
-                self._notes += csv_header.check(layout, self._name)
-            names = csv_header.column_names(header, self._target, self._notes)
+            if options.skip_lines is None and not self._target_table.column(header[0].strip()):
+                self._user_notes += csv_header.check_header_is_not_data(layout, self._file_name)
+            names = csv_header.column_names(header, self._target_table, self._user_notes)
         else:
-            known = sum(not one.is_generated for one in self._target.columns.values())
+            known = sum(not one.is_generated for one in self._target_table.columns.values())
             if known >= numbers.stop - 1:  # a sheet does not store the empty cells at the ends of its rows
                 numbers = range(1, known + 1) if known != len(numbers) else numbers
-            names = csv_header.positional_names(len(numbers), self._target, self._name)
+            names = csv_header.names_for_headerless_file(len(numbers), self._target_table, self._file_name)
         check_column_names(names)
         return dict(zip(numbers, names, strict=True)), top + options.header
 
@@ -151,52 +159,65 @@ class XlsxSource:
         """Return a cell as text, for finding and naming the columns."""
         value = cell.value
         if type(value) in (int, float) and (form := _classify_number_format(cell.number_format)) in (
-            _NumberDisplay.DATE,
-            _NumberDisplay.TIME,
+            _NumberFormatKind.DATE,
+            _NumberFormatKind.TIME,
         ):
-            value = self._serial_to_iso(value, form) or value
+            value = self._serial_date_to_iso(value, form) or value
         return str(value)
 
-    def _batches(self, rows: Iterable[Sequence[Cell]], names: dict[int, str]) -> Iterator[ColumnBatch]:
-        wanted = {number: self._target.wanted(name, self._options) for number, name in names.items()}
+    def _rows_to_batches(
+        self, rows: Iterable[Sequence[Cell]], names: dict[int, str]
+    ) -> Iterator[ColumnBatch]:
+        wanted = {
+            number: self._target_table.target_type_for(name, self._options) for number, name in names.items()
+        }
         block, size, last = list[dict[int, Value]](), 0, dict[int, Value]()
         for row in rows:
             if outside := [one for one in row if one.column not in names and str(one.value).strip()]:
                 raise ParameterError(
-                    f"cell {outside[0].reference} of {self._name} has {excerpt(str(outside[0].value))}, "
+                    f"cell {outside[0].reference} of {self._file_name} has {quote_excerpt(str(outside[0].value))}, "
                     "but is outside the table's columns",
                     "Give its column a name in the header, or clear the cell.",
                 )
             cells = [one for one in row if one.column in names]
             if not any(str(one.value).strip() for one in cells):
                 continue
-            last = {one.column: self._value(one, names[one.column], wanted[one.column]) for one in cells}
+            last = {
+                one.column: self._convert_cell(one, names[one.column], wanted[one.column]) for one in cells
+            }
             block.append(last)
             size += sum(len(one) for one in last.values() if type(one) is str)
-            if size >= limits.LOAD_CHUNK_BYTES or len(block) * len(names) >= limits.LOAD_CHUNK_VALUES:
+            if (
+                size >= limits.TABLE_LOAD_CHUNK_BYTES
+                or len(block) * len(names) >= limits.TABLE_LOAD_CHUNK_VALUES
+            ):
                 yield _build_batch(block, names)
                 block, size = [], 0
         yield _build_batch(block, names)
-        self._notes += csv_header.total_row_notes([str(last.get(one, "")) for one in names])
+        self._user_notes += csv_header.warnings_about_totals_row([str(last.get(one, "")) for one in names])
 
-    def _value(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
+    def _convert_cell(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
         value = cell.value
         if cell.is_formula and self._workbook.needs_recalculation:
-            self._note(cell, name, "has formulas whose saved results may be outdated or placeholders")
+            self._add_user_note(
+                cell, name, "has formulas whose saved results may be outdated or placeholders"
+            )
         if cell.is_error:
-            self._note(cell, name, "has NULL in place of errors", value)
+            self._add_user_note(cell, name, "has NULL in place of errors", value)
             return None
         if isinstance(value, str):
-            if (name, "date") not in self._recorded_note_keys and (note := date_note(name, value)):
-                self._recorded_note_keys.add((name, "date"))
-                self._notes.append(note)
+            if (name, "date") not in self._reported_user_note_keys and (
+                note := non_iso_date_warning(name, value)
+            ):
+                self._reported_user_note_keys.add((name, "date"))
+                self._user_notes.append(note)
             if wanted is None and _NUMERIC_TEXT_PATTERN.fullmatch(value):
-                self._note(cell, name, "has text that looks like a number, which stays text", value)
+                self._add_user_note(cell, name, "has text that looks like a number, which stays text", value)
             return value
         if isinstance(value, bool):
             return str(value).upper() if wanted is TargetType.TEXT else int(value)
         if isinstance(value, dt.timedelta):
-            self._note(cell, name, "has durations, which were stored in seconds")
+            self._add_user_note(cell, name, "has durations, which were stored in seconds")
             return value.total_seconds()
         if isinstance(value, dt.date | dt.time):
             return _format_iso(value, _classify_number_format(cell.number_format))
@@ -209,65 +230,68 @@ class XlsxSource:
         if isinstance(value, float) and value.is_integer() and abs(value) <= MAX_EXACT_INTEGER:
             value = int(value)
         if isinstance(value, int) and value not in INT64_RANGE:
-            self._note(cell, name, "has integers beyond 64 bits, which were read as text")
+            self._add_user_note(cell, name, "has integers beyond 64 bits, which were read as text")
             return str(value)
-        if form is _NumberDisplay.DURATION:
-            self._note(cell, name, "has durations, which were stored in seconds")
+        if form is _NumberFormatKind.DURATION:
+            self._add_user_note(cell, name, "has durations, which were stored in seconds")
             return round(value * 86_400.0, 3)
-        if form in (_NumberDisplay.DATE, _NumberDisplay.TIME):
-            if (text := self._serial_to_iso(value, form)) is not None:
+        if form in (_NumberFormatKind.DATE, _NumberFormatKind.TIME):
+            if (text := self._serial_date_to_iso(value, form)) is not None:
                 return text
-            self._note(
+            self._add_user_note(
                 cell, name, "has numbers in a date's format that are no dates, and stay numbers", value
             )
-        elif form is _NumberDisplay.PERCENT:
-            self._note(cell, name, "has percentages, which were stored as fractions", value)
+        elif form is _NumberFormatKind.PERCENT:
+            self._add_user_note(cell, name, "has percentages, which were stored as fractions", value)
         elif (
-            form is _NumberDisplay.PADDED
+            form is _NumberFormatKind.ZERO_PADDED
             and isinstance(value, int)
             and value >= 0
             and wanted not in _NUMERIC_TYPES
         ):
             text = _format_zero_padded(value, cell.number_format)
-            self._note(
+            self._add_user_note(
                 cell, name, "has numbers in a format with leading zeros, which were stored as text", text
             )
             return text
         return value
 
-    def _serial_to_iso(self, number: float, form: _NumberDisplay) -> str | None:
+    def _serial_date_to_iso(self, number: float, form: _NumberFormatKind) -> str | None:
         """Convert an Excel serial date to ISO 8601 text. Return None if the number is not a valid date or time."""
-        epoch = self._workbook.epoch
-        if number < 0 or (number // 1 == _FALSE_LEAP_DAY_SERIAL and epoch == WINDOWS_EPOCH):
+        epoch = self._workbook.date_epoch
+        if number < 0 or (number // 1 == _EXCEL_1900_LEAP_DAY_SERIAL and epoch == WINDOWS_EPOCH):
             return None
         try:
             moment: Any = from_excel(number, epoch)
         except (OverflowError, ValueError):
             return None
-        if isinstance(moment, dt.time) and form is _NumberDisplay.DATE:
+        if isinstance(moment, dt.time) and form is _NumberFormatKind.DATE:
             return None if epoch == WINDOWS_EPOCH else _format_iso(dt.datetime.combine(epoch, moment), form)
         return _format_iso(moment, form)
 
-    def _note(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
-        if (name, text) not in self._recorded_note_keys:
-            self._recorded_note_keys.add((name, text))
-            value = "" if example is None else f"{excerpt(str(example))} in "
-            self._notes.append(f"Column {excerpt(name)} {text}, such as {value}cell {cell.reference}.")
+    def _add_user_note(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
+        if (name, text) not in self._reported_user_note_keys:
+            self._reported_user_note_keys.add((name, text))
+            value = "" if example is None else f"{quote_excerpt(str(example))} in "
+            self._user_notes.append(
+                f"Column {quote_excerpt(name)} {text}, such as {value}cell {cell.reference}."
+            )
 
-    def _note_merged_and_hidden_cells(self, sheet: Sheet, names: dict[int, str], top: int) -> None:
+    def _warn_about_merged_and_hidden_cells(self, sheet: Sheet, names: dict[int, str], top: int) -> None:
         for number, name in names.items():
             cells = sheet.merged_ranges.get(get_column_letter(number), "")
             if (last_row := re.search(r"\d{1,7}$", cells)) and int(last_row[0]) >= top:
-                self._notes.append(
-                    f"Column {excerpt(name)} has merged cells, such as {excerpt(cells)}. Only the first has the value."
+                self._user_notes.append(
+                    f"Column {quote_excerpt(name)} has merged cells, such as "
+                    f"{quote_excerpt(cells)}. Only the first has the value."
                 )
         if sheet.hidden_row_count:
-            self._notes.append(
+            self._user_notes.append(
                 f"Hidden or filtered rows were loaded like any row: {sheet.hidden_row_count:,}."
             )
 
 
-def _column_numbers(rows: dict[int, dict[int, str]]) -> range:
+def _used_column_numbers(rows: dict[int, dict[int, str]]) -> range:
     used = {number for row in rows.values() for number, text in row.items() if text.strip()}
     check_column_count(max(used) - min(used) + 1)
     return range(min(used), max(used) + 1)
@@ -275,7 +299,7 @@ def _column_numbers(rows: dict[int, dict[int, str]]) -> range:
 
 def _detect_layout(rows: dict[int, dict[int, str]], options: ReadOptions, target: TargetTable) -> CsvLayout:
     """Detect the header row and the columns of a sheet, by applying CSV layout detection to its rows as TSV."""
-    numbers, lines = _column_numbers(rows), ["\n"] * max(rows)
+    numbers, lines = _used_column_numbers(rows), ["\n"] * max(rows)
     for number, row in rows.items():
         cells = (
             row.get(one, "").strip()[:_SAMPLE_CHARACTERS].translate(_SEPARATORS_TO_SPACES) for one in numbers
@@ -285,19 +309,21 @@ def _detect_layout(rows: dict[int, dict[int, str]], options: ReadOptions, target
 
 
 def _build_batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> ColumnBatch:
-    return {name: ColumnValues.of([row.get(number) for row in rows]) for number, name in names.items()}
+    return {
+        name: ColumnValues.from_values([row.get(number) for row in rows]) for number, name in names.items()
+    }
 
 
 @functools.lru_cache(maxsize=1024)
-def _classify_number_format(number_format: str) -> _NumberDisplay:
+def _classify_number_format(number_format: str) -> _NumberFormatKind:
     symbols = _FORMAT_LITERALS_PATTERN.sub("", number_format.partition(";")[0]).lower()
     if is_timedelta_format(number_format):
-        return _NumberDisplay.DURATION
+        return _NumberFormatKind.DURATION
     if is_date_format(number_format):
-        return _NumberDisplay.TIME if "h" in symbols or "s" in symbols else _NumberDisplay.DATE
+        return _NumberFormatKind.TIME if "h" in symbols or "s" in symbols else _NumberFormatKind.DATE
     if _ZERO_PADDED_FORMAT_PATTERN.fullmatch(number_format):
-        return _NumberDisplay.PADDED
-    return _NumberDisplay.PERCENT if "%" in symbols else _NumberDisplay.NUMBER
+        return _NumberFormatKind.ZERO_PADDED
+    return _NumberFormatKind.PERCENT if "%" in symbols else _NumberFormatKind.NUMBER
 
 
 def _format_zero_padded(number: int, number_format: str) -> str:
@@ -308,9 +334,9 @@ def _format_zero_padded(number: int, number_format: str) -> str:
     return "".join(digits) + text
 
 
-def _format_iso(moment: dt.date | dt.time, form: _NumberDisplay) -> str:
+def _format_iso(moment: dt.date | dt.time, form: _NumberFormatKind) -> str:
     """Format a date or time for SQLite's date functions. A time of day is kept even if the cell's format hides it."""
-    if isinstance(moment, dt.datetime) and form is _NumberDisplay.DATE and moment.time() == dt.time():
+    if isinstance(moment, dt.datetime) and form is _NumberFormatKind.DATE and moment.time() == dt.time():
         return str(moment.date())
     text = str(moment)
     return text.rstrip("0") if "." in text else text

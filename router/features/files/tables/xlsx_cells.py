@@ -24,7 +24,7 @@ from openpyxl.xml.constants import ARC_CONTENT_TYPES, ARC_STYLE, SHARED_STRINGS,
 
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, ParameterError
-from raylite.router.features.files.tables.options import excerpt
+from raylite.router.features.files.tables.options import quote_excerpt
 
 _SHEET_NAMESPACE: Final = f"{{{SHEET_MAIN_NS}}}"
 _BLOCK_BYTES: Final = 64 << 10
@@ -39,7 +39,7 @@ _ASIAN_DATE_FORMATS: Final = dict.fromkeys((*range(27, 37), *range(50, 59)), "yy
 )
 """Excel's built-in date and time formats that depend on the locale. openpyxl mistakes them for number formats."""
 _RECALCULATE_ON_LOAD_PATTERN: Final = re.compile(rb"""fullCalcOnLoad=["'](?:1|true)""")
-_MALFORMED_ERRORS: Final = (
+_MALFORMED_WORKBOOK_ERRORS: Final = (
     zipfile.BadZipFile, zlib.error, EOFError, OSError, SyntaxError, LookupError, ValueError, TypeError,
     AttributeError, RuntimeError,
 )  # fmt: skip
@@ -71,7 +71,7 @@ class Sheet:
     """
 
     def __init__(self, name: str, part: str, is_hidden: bool) -> None:
-        self.name, self.part, self.is_hidden = name, part, is_hidden
+        self.name, self.path_in_archive, self.is_hidden = name, part, is_hidden
         self.hidden_row_count = 0
         self.merged_ranges: dict[str, str] = {}
 
@@ -92,26 +92,26 @@ class Workbook:
     """An open workbook. Its distinct texts are in memory, because cells refer to them by number.
 
     Attributes:
-        epoch: The day from which dates count.
+        date_epoch: The day from which dates count.
         needs_recalculation: Whether the program that wrote the file asks for its formulas to be calculated again.
     """
 
     def __init__(self, file: BinaryIO, name: str, advance: Callable[[float], None]) -> None:
-        self._name, self._on_progress = name, advance
+        self._file_name, self._on_progress = name, advance
         reader: Any = ExcelReader(file, read_only=True, data_only=True, keep_links=False)
         self._archive: zipfile.ZipFile = reader.archive
         if ARC_CONTENT_TYPES not in reader.valid_files or "xl/workbook.bin" in reader.valid_files:
             raise ParameterError(f"{name} is a ZIP archive, but not an .xlsx workbook", _SAVE_AGAIN_ADVICE)
-        self._check_size(ARC_CONTENT_TYPES, _MAX_XML_ELEMENT_BYTES)
+        self._check_uncompressed_size(ARC_CONTENT_TYPES, _MAX_XML_ELEMENT_BYTES)
         reader.read_manifest()
         for part in reader.valid_files:  # openpyxl reads the list of sheets and its links whole
             if "workbook" in part.rpartition("/")[2]:
-                self._check_size(part, _MAX_XML_ELEMENT_BYTES)
+                self._check_uncompressed_size(part, _MAX_XML_ELEMENT_BYTES)
         for part in reader.package.Override:
             if part.ContentType.endswith(".main+xml"):
-                self._check_size(part.PartName.lstrip("/"), _MAX_XML_ELEMENT_BYTES)
+                self._check_uncompressed_size(part.PartName.lstrip("/"), _MAX_XML_ELEMENT_BYTES)
         reader.read_workbook()
-        self.epoch = reader.wb.epoch
+        self.date_epoch = reader.wb.epoch
         self.needs_recalculation = bool(
             _RECALCULATE_ON_LOAD_PATTERN.search(self._archive.read(reader.parser.workbook_part_name))
         )
@@ -120,16 +120,20 @@ class Workbook:
             for sheet, link in reader.parser.find_sheets()
             if link.Type.endswith("/worksheet")
         ]
-        self._formats = self._number_formats() if ARC_STYLE in reader.valid_files else []
+        self._number_format_by_style = self._read_number_formats() if ARC_STYLE in reader.valid_files else []
         strings = reader.package.find(SHARED_STRINGS)
-        self._strings = [] if strings is None else self._shared_strings(strings.PartName.lstrip("/"))
+        self._shared_string_table = (
+            [] if strings is None else self._read_shared_strings(strings.PartName.lstrip("/"))
+        )
 
     def rows(self, sheet: Sheet) -> Generator[list[Cell]]:
         """Yield the non-blank cells of each row of a sheet, skipping empty rows."""
-        parser: Any = WorkSheetParser(None, self._strings, data_only=True)  # type: ignore[arg-type]
+        parser: Any = WorkSheetParser(None, self._shared_string_table, data_only=True)  # type: ignore[arg-type]
         last, sheet.hidden_row_count = 0, 0
-        with _translating_read_errors(self._name):
-            for _, element in self._stream_xml_elements(sheet.part, limits.TRANSFER_BYTES, depth=3):
+        with _translating_read_errors(self._file_name):
+            for _, element in self._stream_xml_elements(
+                sheet.path_in_archive, limits.TRANSFER_BYTES, depth=3
+            ):
                 if element.tag == f"{_SHEET_NAMESPACE}mergeCell":
                     cells = element.get("ref", "")
                     sheet.merged_ranges[cells.partition(":")[0].rstrip("0123456789")] = cells
@@ -151,27 +155,32 @@ class Workbook:
         is_formula = element.find(f"{_SHEET_NAMESPACE}f") is not None
         if isinstance(value, str) and stored_type != "s":
             value = _unescape_text(value)
-        number_format = self._formats[style] if style < len(self._formats) else ""
+        number_format = (
+            self._number_format_by_style[style] if style < len(self._number_format_by_style) else ""
+        )
         cell = Cell(parsed["row"], parsed["column"], value, number_format, stored_type == "e", is_formula)
         has_empty_result = stored_type == "str" and element.find(f"{_SHEET_NAMESPACE}v") is not None
         if value is None and is_formula and not has_empty_result:
             raise ParameterError(
-                f"cell {cell.reference} in sheet {excerpt(sheet.name)} of {self._name} has a formula without a result",
+                f"cell {cell.reference} in sheet {quote_excerpt(sheet.name)} of "
+                f"{self._file_name} has a formula without a result",
                 "Open the file in Excel or LibreOffice and save it, so that the formulas are calculated.",
             )
         return None if value is None or value == "" else cell
 
-    def _number_formats(self) -> list[str]:
+    def _read_number_formats(self) -> list[str]:
         """Return the number format of each cell style."""
         codes, used = BUILTIN_FORMATS | _ASIAN_DATE_FORMATS, []
-        for parent, element in self._stream_xml_elements(ARC_STYLE, limits.WORKBOOK_TEXT_BYTES, depth=3):
+        for parent, element in self._stream_xml_elements(
+            ARC_STYLE, limits.MAX_EXCEL_SHARED_STRINGS_BYTES, depth=3
+        ):
             if parent.tag == f"{_SHEET_NAMESPACE}numFmts":
                 codes[int(element.attrib["numFmtId"])] = element.get("formatCode", "")
             elif parent.tag == f"{_SHEET_NAMESPACE}cellXfs":
                 used.append(int(element.get("numFmtId", "0")))
         return [codes.get(one, "") for one in used]
 
-    def _shared_strings(self, part: str) -> list[str]:
+    def _read_shared_strings(self, part: str) -> list[str]:
         """Return the workbook's shared strings, without their formatting and their phonetic guides."""
         return [
             _unescape_text(
@@ -183,7 +192,7 @@ class Workbook:
                     )
                 )
             )
-            for _, item in self._stream_xml_elements(part, limits.WORKBOOK_TEXT_BYTES, depth=2)
+            for _, item in self._stream_xml_elements(part, limits.MAX_EXCEL_SHARED_STRINGS_BYTES, depth=2)
             if item.tag == f"{_SHEET_NAMESPACE}si"
         ]
 
@@ -194,7 +203,7 @@ class Workbook:
 
         The root has depth 1. Each element is freed after it was yielded.
         """
-        size = self._check_size(part, limit_bytes)
+        size = self._check_uncompressed_size(part, limit_bytes)
         parser: Any = XMLPullParser(("start", "end"))
         parents, held_bytes = list[Element](), 0
         with self._archive.open(part) as file:
@@ -203,7 +212,7 @@ class Workbook:
                 if not parents and b"<!DOCTYPE" in block:
                     raise ValueError(f"{part} has a document type, which could define entities")
                 if (held_bytes := held_bytes + len(block)) > _MAX_XML_ELEMENT_BYTES:
-                    what = f"a row or text in {self._name}"
+                    what = f"a row or text in {self._file_name}"
                     raise LimitExceeded(
                         what, held_bytes, _MAX_XML_ELEMENT_BYTES, "bytes", "Save the sheet as CSV."
                     )
@@ -222,17 +231,17 @@ class Workbook:
                         held_bytes = 0
             parser.close()
 
-    def _check_size(self, part: str, limit_bytes: int) -> int:
+    def _check_uncompressed_size(self, part: str, limit_bytes: int) -> int:
         """Return the uncompressed size of a file in the archive. Raise `LimitExceeded` if it is too large.
 
         The declared size can be trusted, because `zipfile` reads no more than that.
         """
         info = self._archive.getinfo(part)
         limit_bytes = min(
-            limit_bytes, max(_MAX_XML_ELEMENT_BYTES, limits.WORKBOOK_EXPANSION * info.compress_size)
+            limit_bytes, max(_MAX_XML_ELEMENT_BYTES, limits.MAX_EXCEL_COMPRESSION_RATIO * info.compress_size)
         )
         if info.file_size > limit_bytes:
-            what = f"the uncompressed size of {excerpt(part)} in {self._name}"
+            what = f"the uncompressed size of {quote_excerpt(part)} in {self._file_name}"
             raise LimitExceeded(what, info.file_size, limit_bytes, "bytes", "Save the sheet as CSV.")
         return info.file_size
 
@@ -250,7 +259,7 @@ def _translating_read_errors(name: str) -> Generator[None]:
         yield
     except Error:
         raise
-    except _MALFORMED_ERRORS as error:
+    except _MALFORMED_WORKBOOK_ERRORS as error:
         reason = " ".join(str(error).split())[:200]
         raise ParameterError(
             f"cannot read {name} as an Excel workbook: {reason!r}", _SAVE_AGAIN_ADVICE

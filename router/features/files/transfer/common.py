@@ -10,12 +10,12 @@ from typing import Final, TypeVar
 import msgspec
 
 from raylite.actors.platform import machine, threads
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NoQuorum, NoReply, NotPrimary, Unreachable
 from raylite.policies.features.transfer import CloseTransfer, TransferReply, TransferRequest
-from raylite.policies.query import Failure, Mode, Query, Statement, from_failure
+from raylite.policies.query import Failure, Mode, Query, Statement, error_from_failure
 from raylite.router.query.router import Router
 
 T = TypeVar("T")
@@ -26,7 +26,7 @@ _MAX_RESTARTS: Final = 8
 
 Each move or failover of the database's primary causes one restart.
 """
-_RETRY: Final = Backoff(0.02, 1.0)
+_RETRY_BACKOFF: Final = Backoff(0.02, 1.0)
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -97,10 +97,10 @@ class ImportedFile(msgspec.Struct, frozen=True):
 class TransferPeer:
     """Sends the requests of one export or import to one primary or replica, until the transfer's deadline."""
 
-    def __init__(self, router: Router, actor: str, stop: Stop) -> None:
-        self.router, self.actor, self.stop = router, actor, stop
+    def __init__(self, router: Router, actor: str, stop: CancellationToken) -> None:
+        self.router, self.actor, self.cancellation_token = router, actor, stop
 
-    async def ask(self, request: TransferRequest, kind: type[T]) -> T:
+    async def send_read_only_request(self, request: TransferRequest, kind: type[T]) -> T:
         """Send a request that changes no data, and return the response.
 
         Raise `Unreachable` if no response of the type `kind` arrives.
@@ -116,13 +116,17 @@ class TransferPeer:
 
     async def send(self, request: TransferRequest, seconds: float | None = None) -> TransferReply | None:
         """Send a request and return any response. Raise `NoReply` if none arrives. `seconds` overrides the timeout."""
-        self.stop.check()
-        given = min(limits.TRANSFER_CALL_SECONDS, self.stop.seconds_left) if seconds is None else seconds
-        return await self.router.request(self.actor, request, given)
+        self.cancellation_token.raise_if_cancelled_or_expired()
+        given = (
+            min(limits.TRANSFER_PART_TIMEOUT_SECONDS, self.cancellation_token.seconds_left)
+            if seconds is None
+            else seconds
+        )
+        return await self.router.send_transfer_request(self.actor, request, given)
 
 
 async def run_with_restarts(
-    router: Router, database_id: str, stop: Stop, transfer: Callable[[], Awaitable[T]]
+    router: Router, database_id: str, stop: CancellationToken, transfer: Callable[[], Awaitable[T]]
 ) -> T:
     """Run an export or import, and restart it if it is rejected or interrupted before it has applied anything.
 
@@ -132,24 +136,26 @@ async def run_with_restarts(
     for failures in range(_MAX_RESTARTS):
         with contextlib.suppress(Unreachable, NotPrimary, NoQuorum):
             return await transfer()
-        await asyncio.sleep(_RETRY.delay(failures, machine.here.random()))
-        stop.check()
+        await asyncio.sleep(_RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random()))
+        stop.raise_if_cancelled_or_expired()
         seconds = min(stop.seconds_left, router.config.query_seconds)
-        reply = await router.ask(
+        reply = await router.run_query(
             Query(database_id, Mode.RUN, (Statement("SELECT 1", ()),), "", seconds, True)
         )
         if isinstance(reply.answer, Failure):
-            raise from_failure(reply.answer)
+            raise error_from_failure(reply.answer)
     return await transfer()
 
 
 @contextlib.asynccontextmanager
-async def closing_transfer(peer: TransferPeer, transfer: str) -> AsyncGenerator[None]:
+async def close_transfer_on_exit(peer: TransferPeer, transfer: str) -> AsyncGenerator[None]:
     """Send `CloseTransfer` to the actor when the `with` block ends, even after an error or a cancellation."""
     try:
         yield
     finally:
-        request = peer.router.request(peer.actor, CloseTransfer(transfer), _CLOSE_TIMEOUT_SECONDS)
+        request = peer.router.send_transfer_request(
+            peer.actor, CloseTransfer(transfer), _CLOSE_TIMEOUT_SECONDS
+        )
         with contextlib.suppress(Error):  # the actor abandons an idle transfer by itself
             await asyncio.shield(request)
 
@@ -161,17 +167,17 @@ async def run_in_parallel(jobs: Iterable[Coroutine[object, object, None]]) -> No
     try:
         for job in jobs:
             running.add(loop.create_task(job))
-            if len(running) >= limits.TRANSFER_PARTS:
-                running = await _wait_for_first(running)
+            if len(running) >= limits.MAX_TRANSFER_PARTS_IN_FLIGHT:
+                running = await _wait_for_first_task(running)
         while running:
-            running = await _wait_for_first(running)
+            running = await _wait_for_first_task(running)
     finally:
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
 
 
-async def _wait_for_first(running: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
+async def _wait_for_first_task(running: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
     """Wait until a task ends, and return the others. If the task failed, cancel them and raise its error."""
     done, waiting = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
     try:
@@ -185,13 +191,13 @@ async def _wait_for_first(running: set[asyncio.Task[None]]) -> set[asyncio.Task[
     return waiting
 
 
-async def run_on_thread(work: Callable[[], T], stop: Stop | None = None) -> T:
+async def run_on_thread(work: Callable[[], T], stop: CancellationToken | None = None) -> T:
     """Run a function on a thread, and return its result.
 
     If the caller is cancelled, this cancels `stop` and waits for the function, so that no work is left running. Pass no
     `stop` for a short function whose cancellation must not end the rest of the transfer.
     """
-    task = asyncio.ensure_future(threads.run(work))
+    task = asyncio.ensure_future(threads.run_in_thread(work))
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:

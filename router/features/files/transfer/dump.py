@@ -22,11 +22,15 @@ from raylite.actors.features.vectors.files import remove_vector_indexes
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.errors import translate_error
 from raylite.policies.errors import Interrupted, NotAllowed, ParameterError
-from raylite.policies.features.vectors import CREATE_REQUESTS_TABLE_SQL, REQUESTS_TABLE, IndexRequest
+from raylite.policies.features.vectors import (
+    CREATE_REQUESTS_TABLE_SQL,
+    INDEX_REQUESTS_TABLE,
+    VectorIndexRequest,
+)
 from raylite.policies.query import Value
-from raylite.policies.sql.tokens import TokenKind, quoted, tokens_of_kinds
-from raylite.router.features.files.transfer.formats import Selection
-from raylite.router.features.files.transfer.literals import literal, text_literal
+from raylite.policies.sql.tokens import TokenKind, quote_identifier, tokens_of_kinds
+from raylite.router.features.files.transfer.formats import DumpSelection
+from raylite.router.features.files.transfer.literals import sql_literal, text_literal
 
 _TABLES_SQL: Final = (
     "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY rowid"
@@ -41,7 +45,7 @@ _STATISTICS_TABLE: Final = "sqlite_stat1"
 """The only statistics table that is dumped. The others exist only in some builds of SQLite."""
 _UNIQUE_INDEX_PREFIX: Final = "CREATE UNIQUE INDEX"
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
-_PROGRESS_STEPS: Final = 100_000
+_VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 
 
 class _Table(NamedTuple):
@@ -53,13 +57,13 @@ class _Table(NamedTuple):
     has_rowid: bool
 
     @property
-    def owner(self) -> str:
+    def owning_table_name(self) -> str:
         """The name of the virtual table that owns this shadow table, or else this table's own name."""
         return self.name.rpartition("_")[0] if self.kind == "shadow" else self.name
 
 
-def dump(
-    database: Path, selection: Selection, should_stop: Callable[[], bool] = lambda: False
+def dump_database(
+    database: Path, selection: DumpSelection, should_stop: Callable[[], bool] = lambda: False
 ) -> Iterator[str]:
     """Yield the SQL statements that recreate a database, each with its semicolon. Blocks, and holds one row in memory.
 
@@ -78,7 +82,7 @@ def dump(
     connection = typed_connection(opened)
     try:
         add_file_functions(opened)
-        connection.set_progress_handler(should_stop, _PROGRESS_STEPS)
+        connection.set_progress_handler(should_stop, _VM_STEPS_PER_PROGRESS_CALLBACK)
         indexes = remove_vector_indexes(connection) or []
         yield from _dump_statements(connection, selection)
         yield from _vector_index_statements(indexes, selection)
@@ -90,25 +94,29 @@ def dump(
         connection.close(True)
 
 
-def _dump_statements(connection: Connection, selection: Selection) -> Iterator[str]:
+def _dump_statements(connection: Connection, selection: DumpSelection) -> Iterator[str]:
     tables = _selected_tables(connection, selection)
     stored = [one for one in tables if one.kind != "virtual"]
     virtual = [one for one in tables if one.kind == "virtual"]
     others = [
         _with_semicolon(str(sql))
         for table, sql in connection.execute(_INDEXES_TRIGGERS_VIEWS_SQL)
-        if selection.schema and selection.has(str(table))
+        if selection.includes_schema and selection.includes_table(str(table))
     ]
     yield "PRAGMA defer_foreign_keys=TRUE;"
-    if selection.data and _violates_foreign_keys(connection, stored, is_whole=selection.schema):
+    if selection.includes_rows and _violates_foreign_keys(
+        connection, stored, is_whole=selection.includes_schema
+    ):
         yield "PRAGMA foreign_keys=OFF;"
-    violates_checks = selection.data and any(_violates_check(connection, one) for one in stored)
+    violates_checks = selection.includes_rows and any(
+        _violates_check_constraint(connection, one) for one in stored
+    )
     if violates_checks:
         yield "PRAGMA ignore_check_constraints=ON;"
-    if selection.schema:
-        yield from map(_create_table_sql, stored if selection.data else tables)
+    if selection.includes_schema:
+        yield from map(_create_table_sql, stored if selection.includes_rows else tables)
     yield from (one for one in others if one.startswith(_UNIQUE_INDEX_PREFIX))
-    if selection.data:
+    if selection.includes_rows:
         for table in stored:
             # A full-text index can refer to the rowids of an ordinary table.
             yield from _insert_statements(connection, table, keeps_rowids=bool(virtual))
@@ -119,7 +127,7 @@ def _dump_statements(connection: Connection, selection: Selection) -> Iterator[s
     yield from (one for one in others if not one.startswith(_UNIQUE_INDEX_PREFIX))
 
 
-def _selected_tables(connection: Connection, selection: Selection) -> list[_Table]:
+def _selected_tables(connection: Connection, selection: DumpSelection) -> list[_Table]:
     kinds = {
         name: (str(kind), not without_rowid)
         for name, kind, without_rowid in connection.execute(_TABLE_KINDS_SQL)
@@ -130,14 +138,16 @@ def _selected_tables(connection: Connection, selection: Selection) -> list[_Tabl
         raise ParameterError(f"there is no table {missing[0]!r} to export")
     selected = []
     for table in tables:
-        if table.name.startswith("sqlite_") and not (table.name == _STATISTICS_TABLE and selection.schema):
+        if table.name.startswith("sqlite_") and not (
+            table.name == _STATISTICS_TABLE and selection.includes_schema
+        ):
             continue
-        if table.kind == "shadow" and selection.has(table.owner):
-            if selection.data:  # otherwise CREATE VIRTUAL TABLE creates it
+        if table.kind == "shadow" and selection.includes_table(table.owning_table_name):
+            if selection.includes_rows:  # otherwise CREATE VIRTUAL TABLE creates it
                 selected.append(table)
-        elif selection.has(table.name):
+        elif selection.includes_table(table.name):
             selected.append(table)
-            if table.kind == "virtual" and selection.data and not selection.schema:
+            if table.kind == "virtual" and selection.includes_rows and not selection.includes_schema:
                 raise NotAllowed(
                     f"exporting the rows of the virtual table {table.name!r} without its schema",
                     "Include the schema, or select only ordinary tables.",
@@ -151,7 +161,9 @@ def _violates_foreign_keys(connection: Connection, tables: Sequence[_Table], *, 
     for table in tables:
         keys = connection.execute('SELECT "table" FROM pragma_foreign_key_list(?)', (table.name,))
         parents = {str(parent).lower() for (parent,) in keys}
-        if not parents or not list(connection.execute(f"SELECT 1 FROM {quoted(table.name)} LIMIT 1")):
+        if not parents or not list(
+            connection.execute(f"SELECT 1 FROM {quote_identifier(table.name)} LIMIT 1")
+        ):
             continue
         if is_whole and not parents <= names:
             return True
@@ -163,7 +175,7 @@ def _violates_foreign_keys(connection: Connection, tables: Sequence[_Table], *, 
     return False
 
 
-def _violates_check(connection: Connection, table: _Table) -> bool:
+def _violates_check_constraint(connection: Connection, table: _Table) -> bool:
     if "CHECK" not in table.sql.upper():
         return False
     problems = connection.execute(f"PRAGMA quick_check({apsw.format_sql_value(table.name)})")
@@ -197,14 +209,16 @@ def _virtual_table_statements(tables: Sequence[_Table]) -> Iterator[str]:
     yield "PRAGMA writable_schema=RESET;"
 
 
-def _vector_index_statements(indexes: Sequence[IndexRequest], selection: Selection) -> Iterator[str]:
+def _vector_index_statements(
+    indexes: Sequence[VectorIndexRequest], selection: DumpSelection
+) -> Iterator[str]:
     """Yield the SQL that rebuilds the vector indexes. A trained model derives from the rows, so it counts as data."""
-    selected = [one for one in indexes if selection.schema and selection.has(one.table)]
+    selected = [one for one in indexes if selection.includes_schema and selection.includes_table(one.table)]
     if selected:
         yield f"{CREATE_REQUESTS_TABLE_SQL};"
     for index in selected:
-        values = msgspec.structs.astuple(index if selection.data else index.without_model())
-        yield f"INSERT OR REPLACE INTO {REQUESTS_TABLE} VALUES({','.join(map(literal, values))});"
+        values = msgspec.structs.astuple(index if selection.includes_rows else index.without_model())
+        yield f"INSERT OR REPLACE INTO {INDEX_REQUESTS_TABLE} VALUES({','.join(map(sql_literal, values))});"
 
 
 def _autoincrement_statements(connection: Connection, tables: Sequence[_Table]) -> Iterator[str]:
@@ -216,9 +230,9 @@ def _autoincrement_statements(connection: Connection, tables: Sequence[_Table]) 
         row for row in connection.execute(f"SELECT name, seq FROM {_SEQUENCE_TABLE}") if row[0] in selected
     ]
     if counters:
-        yield f"DELETE FROM {_SEQUENCE_TABLE} WHERE name IN ({', '.join(literal(name) for name, _ in counters)});"
+        yield f"DELETE FROM {_SEQUENCE_TABLE} WHERE name IN ({', '.join(sql_literal(name) for name, _ in counters)});"
     for name, counter in counters:
-        yield f'INSERT INTO "{_SEQUENCE_TABLE}" ("name","seq") VALUES({literal(name)},{literal(counter)});'
+        yield f'INSERT INTO "{_SEQUENCE_TABLE}" ("name","seq") VALUES({sql_literal(name)},{sql_literal(counter)});'
 
 
 def _insert_statements(connection: Connection, table: _Table, *, keeps_rowids: bool) -> Iterator[str]:
@@ -231,13 +245,13 @@ def _insert_statements(connection: Connection, table: _Table, *, keeps_rowids: b
         )
         taken = {str(name).lower() for name, *_ in columns}
         names[:0] = [] if has_alias else [one for one in _ROWID_NAMES if one not in taken][:1]
-    insert = f"INSERT INTO {quoted(table.name)} ({','.join(map(quoted, names))}) VALUES("
+    insert = f"INSERT INTO {quote_identifier(table.name)} ({','.join(map(quote_identifier, names))}) VALUES("
     # Text is read as bytes, because it need not be valid UTF-8. A blob is read as hexadecimal text.
     values = ",".join(
         f"CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) WHEN 'blob' THEN lower(hex({name})) ELSE {name} END"
-        for name in map(quoted, names)
+        for name in map(quote_identifier, names)
     )
-    for row in connection.execute(f"SELECT {values} FROM {quoted(table.name)} NOT INDEXED"):
+    for row in connection.execute(f"SELECT {values} FROM {quote_identifier(table.name)} NOT INDEXED"):
         yield f"{insert}{','.join(map(_selected_value_literal, row))});"
 
 
@@ -248,4 +262,4 @@ def _selected_value_literal(value: Value) -> str:
     """
     if isinstance(value, bytes):
         return text_literal(value)
-    return f"X'{value}'" if isinstance(value, str) else literal(value)
+    return f"X'{value}'" if isinstance(value, str) else sql_literal(value)

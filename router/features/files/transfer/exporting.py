@@ -11,7 +11,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.platform.transfer_files import compute_file_digest, translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unavailable, Unreachable
@@ -28,13 +28,13 @@ from raylite.router.features.files.transfer.common import (
     ProgressCallback,
     Step,
     TransferPeer,
-    closing_transfer,
+    close_transfer_on_exit,
     run_in_parallel,
     run_on_thread,
     run_with_restarts,
 )
-from raylite.router.features.files.transfer.formats import Selection, is_gzip_name
-from raylite.router.features.files.transfer.local_files import ExportDestination, compressing
+from raylite.router.features.files.transfer.formats import DumpSelection, is_gzip_name
+from raylite.router.features.files.transfer.local_files import ExportDestination, open_gzip_writer
 from raylite.router.query.router import Router
 
 _PROGRESS_INTERVAL_BYTES: Final = 1 << 20
@@ -53,119 +53,137 @@ class Exporter:
     """
 
     def __init__(
-        self, router: Router, database_id: str, bookmark: str, stop: Stop, progress: ProgressCallback
+        self,
+        router: Router,
+        database_id: str,
+        bookmark: str,
+        stop: CancellationToken,
+        progress: ProgressCallback,
     ) -> None:
-        self._router, self._database_id, self._bookmark = router, database_id, bookmark
-        self._stop, self._on_progress = stop, progress
+        self._router, self._database_id, self._min_bookmark = router, database_id, bookmark
+        self._cancellation_token, self._on_progress = stop, progress
 
-    async def run(self, path: Path, kind: TransferFormat, selection: Selection) -> Exported:
+    async def run(self, path: Path, kind: TransferFormat, selection: DumpSelection) -> Exported:
         """Export to a file or a stream. Nothing is written there until the whole export is on this machine."""
-        with ExportDestination(path, self._stop) as destination:
-            ready = image = destination.temporary()
+        with ExportDestination(path, self._cancellation_token) as destination:
+            ready = image = destination.new_temporary_path()
             actor, bookmark = await run_with_restarts(
-                self._router, self._database_id, self._stop, partial(self._fetch, image)
+                self._router,
+                self._database_id,
+                self._cancellation_token,
+                partial(self._fetch_from_nearest_actor, image),
             )
             if kind is TransferFormat.SQL:
-                ready = destination.temporary()
-                await run_on_thread(partial(self._write_sql, image, ready, selection), self._stop)
+                ready = destination.new_temporary_path()
+                await run_on_thread(
+                    partial(self._write_sql, image, ready, selection), self._cancellation_token
+                )
             else:
-                await run_on_thread(partial(self._finish_sqlite_file, image), self._stop)
+                await run_on_thread(partial(self._finish_sqlite_file, image), self._cancellation_token)
             if is_gzip_name(path):
-                plain, ready = ready, destination.temporary()
-                await run_on_thread(partial(self._compress, plain, ready), self._stop)
-            size = await run_on_thread(partial(destination.deliver, ready), self._stop)
+                plain, ready = ready, destination.new_temporary_path()
+                await run_on_thread(partial(self._compress, plain, ready), self._cancellation_token)
+            size = await run_on_thread(partial(destination.move_into_place, ready), self._cancellation_token)
         return Exported(str(path), size, bookmark, actor)
 
-    async def _fetch(self, image: Path) -> tuple[str, str]:
+    async def _fetch_from_nearest_actor(self, image: Path) -> tuple[str, str]:
         """Download the database from the nearest actor that can supply it. Return that actor and the bookmark."""
         last: Error = Unreachable(
             f"database {self._router.name!r}", "no primary or replica is available for the export"
         )
         for actor in await self._router.nearest_actors():
             try:
-                return actor, await self._fetch_from(TransferPeer(self._router, actor, self._stop), image)
+                return actor, await self._fetch_from_peer(
+                    TransferPeer(self._router, actor, self._cancellation_token), image
+                )
             except Unavailable as error:
                 last = error
         raise last
 
-    async def _fetch_from(self, peer: TransferPeer, image: Path) -> str:
-        request = OpenExport(self._database_id, self._bookmark, self._stop.seconds_left)
-        opened = await peer.ask(request, TransferOpened)
-        async with closing_transfer(peer, opened.transfer):
-            digest = await self._wait_for_server_copy(peer, opened)
+    async def _fetch_from_peer(self, peer: TransferPeer, image: Path) -> str:
+        request = OpenExport(self._database_id, self._min_bookmark, self._cancellation_token.seconds_left)
+        opened = await peer.send_read_only_request(request, TransferOpened)
+        async with close_transfer_on_exit(peer, opened.transfer_id):
+            digest = await self._wait_for_server_snapshot_file(peer, opened)
             await self._download(peer, opened, image)
-        await run_on_thread(partial(self._verify_digest, peer.actor, image, digest), self._stop)
+        await run_on_thread(partial(self._verify_digest, peer.actor, image, digest), self._cancellation_token)
         return opened.bookmark
 
-    async def _wait_for_server_copy(self, peer: TransferPeer, opened: TransferOpened) -> str:
+    async def _wait_for_server_snapshot_file(self, peer: TransferPeer, opened: TransferOpened) -> str:
         """Wait until the server has copied the snapshot to its disk, and return the file's digest."""
         while True:
-            part = await peer.ask(ReadExport(opened.transfer, opened.size), ExportPart)
-            self._on_progress(Step("copying on the server", part.copied, opened.size))
-            if part.digest:
-                return part.digest
+            part = await peer.send_read_only_request(
+                ReadExport(opened.transfer_id, opened.file_bytes), ExportPart
+            )
+            self._on_progress(Step("copying on the server", part.copied_bytes, opened.file_bytes))
+            if part.file_digest:
+                return part.file_digest
 
     async def _download(self, peer: TransferPeer, opened: TransferOpened, image: Path) -> None:
         done = 0
 
         async def read(offset: int) -> None:
             nonlocal done
-            part = await peer.ask(ReadExport(opened.transfer, offset), ExportPart)
-            if len(part.data) != min(limits.TRANSFER_PART_BYTES, opened.size - offset):
+            part = await peer.send_read_only_request(ReadExport(opened.transfer_id, offset), ExportPart)
+            if len(part.data) != min(limits.TRANSFER_PART_BYTES, opened.file_bytes - offset):
                 reason = f"the export chunk at offset {offset} has the wrong size ({len(part.data)} bytes)"
                 raise Unreachable(peer.actor, reason)
-            await run_on_thread(partial(_write_at, image, part.data, offset))
+            await run_on_thread(partial(_write_at_offset, image, part.data, offset))
             done += len(part.data)
-            self._on_progress(Step("fetching", done, opened.size))
+            self._on_progress(Step("fetching", done, opened.file_bytes))
 
-        await run_on_thread(partial(_create_empty, image))
-        await run_in_parallel(read(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
+        await run_on_thread(partial(_create_empty_file, image))
+        await run_in_parallel(
+            read(offset) for offset in range(0, opened.file_bytes, limits.TRANSFER_PART_BYTES)
+        )
 
     def _verify_digest(self, actor: str, image: Path, digest: str) -> None:
         with translate_file_errors(image):
-            found = compute_file_digest(image, self._stop.check)
+            found = compute_file_digest(image, self._cancellation_token.raise_if_cancelled_or_expired)
         if found != digest:
             raise Unreachable(actor, "the exported data failed its checksum after the download")
 
-    def _write_sql(self, image: Path, text: Path, selection: Selection) -> None:
-        from raylite.router.features.files.transfer.dump import dump  # noqa: PLC0415 - it imports SQLite
+    def _write_sql(self, image: Path, text: Path, selection: DumpSelection) -> None:
+        from raylite.router.features.files.transfer.dump import dump_database  # noqa: PLC0415 - it imports SQLite
 
         done = reported = 0
         with translate_file_errors(text), text.open("xb", buffering=_BUFFER_BYTES) as file:
-            statements = dump(image, selection, lambda: self._stop.is_due)
+            statements = dump_database(
+                image, selection, lambda: self._cancellation_token.is_cancelled_or_expired
+            )
             for statement in chain([EXPORT_START_MARK], statements, [EXPORT_END_MARK]):
                 done += file.write(statement.encode() + b"\n")
                 if done - reported >= _PROGRESS_INTERVAL_BYTES:
                     reported = done
-                    self._stop.check()
+                    self._cancellation_token.raise_if_cancelled_or_expired()
                     self._on_progress(Step("writing SQL", done, 0))
 
     def _finish_sqlite_file(self, image: Path) -> None:
         from raylite.router.features.files.transfer import sqlite_files  # noqa: PLC0415 - it imports SQLite
 
-        sqlite_files.drop_feed(image)
-        sqlite_files.make_portable(image, self._stop)
+        sqlite_files.drop_change_feed(image)
+        sqlite_files.replace_vector_indexes_with_definitions(image, self._cancellation_token)
 
     def _compress(self, source: Path, target: Path) -> None:
         with (
             translate_file_errors(target),
             source.open("rb") as plain,
             target.open("xb") as file,
-            compressing(file) as packed,
+            open_gzip_writer(file) as packed,
         ):
             size = source.stat().st_size
             while block := plain.read(_BUFFER_BYTES):
-                self._stop.check()
+                self._cancellation_token.raise_if_cancelled_or_expired()
                 packed.write(block)
                 self._on_progress(Step("compressing", plain.tell(), size))
 
 
-def _create_empty(path: Path) -> None:
+def _create_empty_file(path: Path) -> None:
     with translate_file_errors(path):
         path.write_bytes(b"")
 
 
-def _write_at(path: Path, data: bytes, offset: int) -> None:
+def _write_at_offset(path: Path, data: bytes, offset: int) -> None:
     with translate_file_errors(path), path.open("r+b") as file:
         file.seek(offset)
         file.write(data)

@@ -37,29 +37,29 @@ _TABLE_FORMAT_PATTERNS: Final = {
     "TSV": re.compile(r"[^\r\n]*\t"),
     "CSV with semicolons": re.compile(r"[^\r\n]*;[^\r\n;]*[^\s;][ ]*[\r\n]"),
 }
-_CSV_HEADER: Final = re.compile(r"\w+,")
-_TABLE_SUFFIXES: Final = {".csv": "CSV", ".tsv": "TSV"}
+_CSV_HEADER_PATTERN: Final = re.compile(r"\w+,")
+_TABLE_FORMAT_BY_SUFFIX: Final = {".csv": "CSV", ".tsv": "TSV"}
 _STATEMENT_KEYWORDS: Final = {
     "ALTER", "ANALYZE", "ATTACH", "BEGIN", "COMMIT", "CREATE", "DELETE", "DETACH", "DROP", "END", "EXPLAIN", "INSERT",
     "PRAGMA", "REINDEX", "RELEASE", "REPLACE", "ROLLBACK", "SAVEPOINT", "SELECT", "UPDATE", "VACUUM", "VALUES", "WITH",
 }  # fmt: skip
-_SNIFFED_BYTES: Final = 64 << 10
+_FORMAT_DETECTION_BYTES: Final = 64 << 10
 
 
-class Selection(msgspec.Struct, frozen=True):
+class DumpSelection(msgspec.Struct, frozen=True):
     """The parts of a database to dump.
 
     Attributes:
         tables: Only these tables, with their indexes and triggers. If it is empty, all tables and views.
-        schema: Whether to write the CREATE statements.
-        data: Whether to write the rows.
+        includes_schema: Whether to write the CREATE statements.
+        includes_rows: Whether to write the rows.
     """
 
     tables: tuple[str, ...] = ()
-    schema: bool = True
-    data: bool = True
+    includes_schema: bool = True
+    includes_rows: bool = True
 
-    def has(self, table: str) -> bool:
+    def includes_table(self, table: str) -> bool:
         """Return whether the table is selected. Names are case-insensitive."""
         return not self.tables or table.lower() in [one.lower() for one in self.tables]
 
@@ -69,7 +69,7 @@ def is_gzip_name(path: Path) -> bool:
     return path.suffix.lower() in _GZIP_SUFFIXES
 
 
-def choose_export_kind(path: Path, requested: str | None) -> TransferFormat:
+def choose_database_export_format(path: Path, requested: str | None) -> TransferFormat:
     """Return the requested format, or else the one that the suffix implies. Raise `ParameterError` if unsupported."""
     suffix = (Path(path.stem) if is_gzip_name(path) else path).suffix.lower()
     if suffix in _UNSUPPORTED_COMPRESSION_SUFFIXES:
@@ -92,7 +92,7 @@ def choose_export_kind(path: Path, requested: str | None) -> TransferFormat:
     return TransferFormat.SQLITE if suffix in _SQLITE_SUFFIXES else TransferFormat.SQL
 
 
-def detect_import_kind(name: str, head: bytes, encoding: str) -> TransferFormat:
+def detect_import_format(name: str, head: bytes, encoding: str) -> TransferFormat:
     """Return the format of a file that starts with `head`. Raise `ParameterError` if it has another known format."""
     if head.startswith(_SQLITE_MAGIC):
         return TransferFormat.SQLITE
@@ -103,7 +103,7 @@ def detect_import_kind(name: str, head: bytes, encoding: str) -> TransferFormat:
                 "Unpack an archive first; raylite decompresses only gzip. "
                 "Load an .xlsx file into a table with `--table TABLE`, or with `db.load(table, path)` in Python.",
             )
-    if found := _guess_table_format(name, head[:_SNIFFED_BYTES].decode(encoding, "replace")):
+    if found := _guess_table_format(name, head[:_FORMAT_DETECTION_BYTES].decode(encoding, "replace")):
         raise ParameterError(
             f"{name} looks like {found}, not SQL",
             "Load it into a table with `raylite import NAME --file FILE --table TABLE`, "
@@ -114,11 +114,11 @@ def detect_import_kind(name: str, head: bytes, encoding: str) -> TransferFormat:
 
 def _guess_table_format(name: str, text: str) -> str | None:
     """Guess the format of text that cannot be SQL. A misspelled keyword is left for SQLite to report."""
-    has_keyword = first_word(text) in _STATEMENT_KEYWORDS and not _CSV_HEADER.match(text)
+    has_keyword = first_word(text) in _STATEMENT_KEYWORDS and not _CSV_HEADER_PATTERN.match(text)
     if has_keyword or is_empty_sql(text) or text.lstrip().startswith(("--", "/*")):
         return None
     suffix = Path(name).suffix.lower()
     if suffix == ".sql":
         return None
     guesses = (found for found, pattern in _TABLE_FORMAT_PATTERNS.items() if pattern.match(text))
-    return _TABLE_SUFFIXES.get(suffix) or next(guesses, None)
+    return _TABLE_FORMAT_BY_SUFFIX.get(suffix) or next(guesses, None)

@@ -11,7 +11,7 @@ import os
 from functools import partial
 from pathlib import Path
 
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.platform.transfer_files import compute_file_digest, translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import (
@@ -37,12 +37,12 @@ from raylite.router.features.files.transfer.common import (
     ProgressCallback,
     Step,
     TransferPeer,
-    closing_transfer,
+    close_transfer_on_exit,
     run_in_parallel,
     run_on_thread,
     run_with_restarts,
 )
-from raylite.router.features.files.transfer.input_files import prepare
+from raylite.router.features.files.transfer.input_files import prepare_import_file
 from raylite.router.features.files.transfer.local_files import ensure_regular_file, temporary_folder
 from raylite.router.query.router import Router
 
@@ -53,71 +53,92 @@ class Importer:
     `stop` holds its deadline and cancellation, and `progress` receives progress reports.
     """
 
-    def __init__(self, router: Router, database_id: str, stop: Stop, progress: ProgressCallback) -> None:
-        self._router, self._database_id, self._stop, self._on_progress = router, database_id, stop, progress
+    def __init__(
+        self, router: Router, database_id: str, stop: CancellationToken, progress: ProgressCallback
+    ) -> None:
+        self._router, self._database_id, self._cancellation_token, self._on_progress = (
+            router,
+            database_id,
+            stop,
+            progress,
+        )
 
     async def run(self, path: Path, name: str | None = None) -> ImportedFile:
         """Import a SQL or SQLite file. Error messages call it `name`, which defaults to its path.
 
         Raises the error of the first statement that fails, or `OutcomeUnknown`.
         """
-        size, found = await self._import(path, name or pipes.display_name(path), keeps_results=False)
+        size, found = await self._prepare_and_import_file(
+            path, name or pipes.display_name(path), keeps_results=False
+        )
         return ImportedFile(
-            str(path), size, found.statements, found.bookmark, found.served_by,
-            found.changes, found.rows_read, found.last_row_id, found.size_after, found.region,
+            str(path), size, found.statement_count, found.bookmark, found.served_by,
+            found.changes, found.rows_read, found.last_row_id, found.database_bytes, found.region,
         )  # fmt: skip
 
     async def execute(self, path: Path) -> ImportCommitted:
         """Import a file as `run` does, and keep the results of its statements."""
-        _, found = await self._import(path, pipes.display_name(path), keeps_results=True)
+        _, found = await self._prepare_and_import_file(path, pipes.display_name(path), keeps_results=True)
         return found
 
-    async def _import(self, path: Path, name: str, *, keeps_results: bool) -> tuple[int, ImportCommitted]:
+    async def _prepare_and_import_file(
+        self, path: Path, name: str, *, keeps_results: bool
+    ) -> tuple[int, ImportCommitted]:
         """Prepare, upload and apply a file. Return its decompressed size, and the primary's response."""
-        stop = self._stop
+        stop = self._cancellation_token
         with temporary_folder() as folder:
             path = await run_on_thread(
                 partial(ensure_regular_file, path, folder, stop, self._on_progress), stop
             )
-            path, kind, size = await run_on_thread(partial(prepare, path, name, folder, stop.check), stop)
+            path, kind, size = await run_on_thread(
+                partial(prepare_import_file, path, name, folder, stop.raise_if_cancelled_or_expired), stop
+            )
             if kind is TransferFormat.SQLITE:
                 await run_on_thread(partial(_copy_database, path, name, folder / "database", stop), stop)
                 path = folder / "database"
-            return size, await self.send(path, kind, name, keeps_results=keeps_results)
+            return size, await self.upload_and_apply(path, kind, name, keeps_results=keeps_results)
 
-    async def send(
+    async def upload_and_apply(
         self, path: Path, kind: TransferFormat, name: str = UNNAMED_FILE_LABEL, *, keeps_results: bool = False
     ) -> ImportCommitted:
         """Upload a regular file unchanged, and have the primary apply it."""
-        size, digest = await run_on_thread(partial(self._size_and_digest, path), self._stop)
+        size, digest = await run_on_thread(partial(self._size_and_digest, path), self._cancellation_token)
         name = name.encode(errors="replace").decode()
 
         async def attempt() -> ImportCommitted:
-            peer = TransferPeer(self._router, await self._router.primary(), self._stop)
-            opened = await peer.ask(OpenImport(self._database_id, kind, size), TransferOpened)
-            async with closing_transfer(peer, opened.transfer):
+            peer = TransferPeer(self._router, await self._router.primary(), self._cancellation_token)
+            opened = await peer.send_read_only_request(
+                OpenImport(self._database_id, kind, size), TransferOpened
+            )
+            async with close_transfer_on_exit(peer, opened.transfer_id):
                 await self._upload(peer, opened, path)
-                request = RunImport(opened.transfer, digest, self._stop.seconds_left, name, keeps_results)
-                return await self._apply(peer, request, size)
+                request = RunImport(
+                    opened.transfer_id, digest, self._cancellation_token.seconds_left, name, keeps_results
+                )
+                return await self._apply_uploaded_file(peer, request, size)
 
-        return await run_with_restarts(self._router, self._database_id, self._stop, attempt)
+        return await run_with_restarts(self._router, self._database_id, self._cancellation_token, attempt)
 
     async def _upload(self, peer: TransferPeer, opened: TransferOpened, path: Path) -> None:
         done = 0
 
         async def write(offset: int) -> None:
             nonlocal done
-            data = await run_on_thread(partial(_read_part, path, offset), self._stop)
+            data = await run_on_thread(partial(_read_upload_part, path, offset), self._cancellation_token)
             try:
-                await peer.send(WriteImport(opened.transfer, offset, data))
+                await peer.send(WriteImport(opened.transfer_id, offset, data))
             except NoReply as error:
                 raise Unreachable(f"cannot upload the import file to {peer.actor}", error.reason) from error
             done += len(data)
-            self._on_progress(Step("sending", done, opened.size))
+            self._on_progress(Step("sending", done, opened.file_bytes))
 
-        await run_in_parallel(write(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
+        await run_in_parallel(
+            write(offset) for offset in range(0, opened.file_bytes, limits.TRANSFER_PART_BYTES)
+        )
 
-    async def _apply(self, peer: TransferPeer, request: RunImport, size: int) -> ImportCommitted:
+    async def _apply_uploaded_file(
+        self, peer: TransferPeer, request: RunImport, size: int
+    ) -> ImportCommitted:
         """Have the primary apply the uploaded file. From here on, a lost response means an unknown outcome."""
         running = asyncio.ensure_future(peer.send(request, request.seconds + limits.RESPONSE_GRACE_SECONDS))
         try:
@@ -140,13 +161,15 @@ class Importer:
         self, peer: TransferPeer, request: RunImport, size: int, running: asyncio.Future[TransferReply | None]
     ) -> None:
         """Ask the primary for the import's progress once, and report any response. Return early if the import ends."""
-        asked = asyncio.ensure_future(peer.ask(WatchImport(request.transfer), ImportProgress))
+        asked = asyncio.ensure_future(
+            peer.send_read_only_request(WatchImport(request.transfer_id), ImportProgress)
+        )
         try:
             await asyncio.wait((asked, running), return_when=asyncio.FIRST_COMPLETED)
             if asked.done() and asked.exception() is None:
-                self._on_progress(Step("applying", asked.result().done, size))
+                self._on_progress(Step("applying", asked.result().applied_bytes, size))
             elif asked.done():
-                await asyncio.wait((running,), timeout=limits.TRANSFER_HOLD_SECONDS)
+                await asyncio.wait((running,), timeout=limits.TRANSFER_LONG_POLL_SECONDS)
         finally:
             asked.cancel()
             await asyncio.gather(asked, return_exceptions=True)
@@ -154,15 +177,17 @@ class Importer:
     def _size_and_digest(self, path: Path) -> tuple[int, str]:
         """Return the file's size and digest."""
         with translate_file_errors(path):
-            return path.stat().st_size, compute_file_digest(path, self._stop.check)
+            return path.stat().st_size, compute_file_digest(
+                path, self._cancellation_token.raise_if_cancelled_or_expired
+            )
 
 
-def _read_part(path: Path, offset: int) -> bytes:
+def _read_upload_part(path: Path, offset: int) -> bytes:
     with translate_file_errors(path), path.open("rb", buffering=0) as file:
         return os.pread(file.fileno(), limits.TRANSFER_PART_BYTES, offset)
 
 
-def _copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
+def _copy_database(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
     from raylite.router.features.files.transfer import sqlite_files  # noqa: PLC0415 - it imports SQLite
 
     sqlite_files.copy_database(path, name, target, stop)

@@ -20,7 +20,7 @@ from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.sql.splitting import file_statements
 from raylite.router.features.files.transfer import pipes
-from raylite.router.features.files.transfer.formats import detect_import_kind
+from raylite.router.features.files.transfer.formats import detect_import_format
 from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing_reader
 
 _BLOCK_BYTES: Final = 1 << 20
@@ -30,11 +30,11 @@ class PreparedInput(NamedTuple):
     """A regular, uncompressed file that the primary can read. `size` is in bytes."""
 
     path: Path
-    kind: TransferFormat
-    size: int
+    file_format: TransferFormat
+    size_bytes: int
 
 
-def prepare(path: Path, name: str, folder: Path, check: Callable[[], None]) -> PreparedInput:
+def prepare_import_file(path: Path, name: str, folder: Path, check: Callable[[], None]) -> PreparedInput:
     """Decompress a regular file and convert its SQL to UTF-8. A file that needs neither is not copied. Blocks.
 
     Args:
@@ -49,17 +49,17 @@ def prepare(path: Path, name: str, folder: Path, check: Callable[[], None]) -> P
     """
     with _translating_read_errors(name), path.open("rb") as file:
         content = _DecompressedInput(file, name)
-        if content.is_verbatim:
+        if content.needs_no_conversion:
             size = os.fstat(file.fileno()).st_size
-            _check_size(name, size)
-            return PreparedInput(path, content.kind, size)
+            _check_import_size_limit(name, size)
+            return PreparedInput(path, content.file_format, size)
         copy, size = folder / "converted", 0
         with translate_file_errors(copy), copy.open("xb") as target:
-            for block in content.blocks():
+            for block in content.read_blocks():
                 check()
                 size += target.write(block)
-                _check_size(name, size)
-        return PreparedInput(copy, content.kind, size)
+                _check_import_size_limit(name, size)
+        return PreparedInput(copy, content.file_format, size)
 
 
 def read_utf8(path: Path, limit_bytes: int) -> bytes:
@@ -75,7 +75,9 @@ def read_utf8(path: Path, limit_bytes: int) -> bytes:
     data = bytearray()
     with (
         _translating_read_errors(name),
-        open(0, "rb", closefd=False) if pipes.descriptor_of(path) == 0 else path.open("rb") as file,
+        open(0, "rb", closefd=False)
+        if pipes.file_descriptor_for_path(path) == 0
+        else path.open("rb") as file,
     ):
         while block := file.read(_BLOCK_BYTES):
             data += block
@@ -84,10 +86,10 @@ def read_utf8(path: Path, limit_bytes: int) -> bytes:
     if not data and pipes.is_stream(path):
         raise ParameterError(f"no data was read from {name}", "Check the command that writes to the pipe.")
     content = _DecompressedInput(io.BytesIO(data), name)
-    if content.kind is TransferFormat.SQLITE:
+    if content.file_format is TransferFormat.SQLITE:
         raise ParameterError(f"{name} is a SQLite database, not SQL", "Use `raylite import` to import it.")
     data = bytearray()
-    for block in content.blocks():
+    for block in content.read_blocks():
         data += block
         if len(data) > limit_bytes:
             raise too_large
@@ -108,38 +110,38 @@ class _DecompressedInput:
     """Reads a seekable input file, and decompresses it if it is a gzip file.
 
     Attributes:
-        kind: The format of the content.
-        is_verbatim: Whether `blocks` would yield the file's own bytes.
+        file_format: The format of the content.
+        needs_no_conversion: Whether `read_blocks` would yield the file's own bytes.
     """
 
     def __init__(self, file: BinaryIO, name: str) -> None:
-        self._name = name
+        self._file_name = name
         with _translating_read_errors(name):
             self._file = decompressing_reader(file)
-            self._head = self._file.read(_BLOCK_BYTES)
+            self._first_block = self._file.read(_BLOCK_BYTES)
         # SQL starts with an ASCII character, as JSON does, so the same rule finds UTF-16 without a byte order mark.
-        self._encoding = json.detect_encoding(self._head)
-        self.kind = detect_import_kind(name, self._head, self._encoding)
-        self.is_verbatim = self._file is file and self._encoding.startswith("utf-8")
+        self._encoding = json.detect_encoding(self._first_block)
+        self.file_format = detect_import_format(name, self._first_block, self._encoding)
+        self.needs_no_conversion = self._file is file and self._encoding.startswith("utf-8")
 
-    def blocks(self) -> Iterator[bytes]:
+    def read_blocks(self) -> Iterator[bytes]:
         """Yield the content, with text converted to UTF-8."""
         is_utf8 = self._encoding.startswith("utf-8")
-        decoder, block, line = codecs.getincrementaldecoder(self._encoding)(), self._head, 1
+        decoder, block, line = codecs.getincrementaldecoder(self._encoding)(), self._first_block, 1
         while True:
             try:
                 converted = block if is_utf8 else decoder.decode(block, final=not block).encode()
             except UnicodeDecodeError as error:
                 line += error.object[: error.start].decode(error.encoding, "ignore").count("\n")
                 raise ParameterError(
-                    f"line {line} of {self._name} is not valid {self._encoding.upper()}: {error.reason}",
+                    f"line {line} of {self._file_name} is not valid {self._encoding.upper()}: {error.reason}",
                     "Check that the file is complete, and save it as UTF-8.",
                 ) from None
             if not block:
                 return
             yield converted
             line += converted.count(b"\n")
-            with _translating_read_errors(self._name):
+            with _translating_read_errors(self._file_name):
                 block = self._file.read(_BLOCK_BYTES)
 
 
@@ -155,7 +157,7 @@ def _translating_read_errors(name: str) -> Generator[None]:
         raise ParameterError(f"{name} cannot be read: {error.strerror}") from error
 
 
-def _check_size(name: str, size: int) -> None:
+def _check_import_size_limit(name: str, size: int) -> None:
     if size > limits.TRANSFER_BYTES:
         raise LimitExceeded(
             f"the size of {name}", size, limits.TRANSFER_BYTES, "bytes", pipes.SPLIT_IMPORT_ADVICE

@@ -14,7 +14,7 @@ Longer text is written in hexadecimal, to stay within the size limit of a value.
 """
 
 
-def literal(value: Value) -> str:
+def sql_literal(value: Value) -> str:
     """Format a SQLite value as a single-line SQL expression."""
     match value:
         case None:

@@ -13,7 +13,7 @@ from typing import BinaryIO, Final, Self, cast
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.transfer import pipes
@@ -25,7 +25,7 @@ _GZIP_MAGIC: Final = b"\x1f\x8b"
 _GZIP_LEVEL: Final = 6
 
 
-def compressing(file: BinaryIO) -> BinaryIO:
+def open_gzip_writer(file: BinaryIO) -> BinaryIO:
     """Return a writer that compresses into `file` with gzip. Closing the writer leaves `file` open."""
     return cast("BinaryIO", gzip.GzipFile("", "wb", _GZIP_LEVEL, file, mtime=0))
 
@@ -44,14 +44,16 @@ def temporary_folder() -> Generator[Path]:
         yield Path(folder)
 
 
-def ensure_regular_file(path: Path, folder: Path, stop: Stop, progress: ProgressCallback) -> Path:
+def ensure_regular_file(
+    path: Path, folder: Path, stop: CancellationToken, progress: ProgressCallback
+) -> Path:
     """Return the path of a regular file that holds the input's content.
 
     A pipe or standard input is first copied into `folder`. Blocks.
     """
-    if not (pipes.is_stream(path) or pipes.descriptor_of(path) == 0):
+    if not (pipes.is_stream(path) or pipes.file_descriptor_for_path(path) == 0):
         return path
-    pipes.receive(path, folder / "input", stop, progress)
+    pipes.copy_stream_to_file(path, folder / "input", stop, progress)
     return folder / "input"
 
 
@@ -61,9 +63,9 @@ class ExportDestination:
     The end of the `with` block deletes the temporary files. After an error, an existing file is unchanged.
     """
 
-    def __init__(self, path: Path, stop: Stop) -> None:
-        self._path, self._stop = path, stop
-        self._is_stream = pipes.is_stream(path) or pipes.descriptor_of(path) is not None
+    def __init__(self, path: Path, stop: CancellationToken) -> None:
+        self._path, self._cancellation_token = path, stop
+        self._is_stream = pipes.is_stream(path) or pipes.file_descriptor_for_path(path) is not None
         self._temporary_files = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
@@ -76,15 +78,15 @@ class ExportDestination:
     def __exit__(self, *_: object) -> None:
         self._temporary_files.close()
 
-    def temporary(self) -> Path:
+    def new_temporary_path(self) -> Path:
         """Return an unused path for a temporary file, on the destination's file system. See `temporary_path_beside`."""
         return self._temporary_files.enter_context(temporary_path_beside(self._target))
 
-    def deliver(self, temporary: Path) -> int:
+    def move_into_place(self, temporary: Path) -> int:
         """Move a complete temporary file to the destination, or copy it to the pipe. Return its size. Blocks."""
         if not self._is_stream:
-            return publish(temporary, self._target)
-        pipes.send(temporary, self._path, self._stop)
+            return fsync_and_rename(temporary, self._target)
+        pipes.copy_file_to_stream(temporary, self._path, self._cancellation_token)
         return temporary.stat().st_size
 
 
@@ -110,16 +112,16 @@ def temporary_path_beside(path: Path) -> Generator[Path]:
         temporary.unlink(missing_ok=True)
 
 
-def publish(temporary: Path, path: Path) -> int:
+def fsync_and_rename(temporary: Path, path: Path) -> int:
     """Flush a temporary file with fsync, rename it atomically to `path`, and return its size. Blocks."""
     with translate_file_errors(path):
         with temporary.open("rb") as file:
-            machine.here.sync(file.fileno())
+            machine.current_machine.sync(file.fileno())
             size = os.fstat(file.fileno()).st_size
         os.replace(temporary, path)
         folder = os.open(path.parent, os.O_RDONLY)
         try:
-            machine.here.sync(folder)
+            machine.current_machine.sync(folder)
         finally:
             os.close(folder)
     return size

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
@@ -25,11 +25,11 @@ STDOUT: Final = Path("/dev/stdout")
 SPLIT_IMPORT_ADVICE: Final = "Split the data into smaller SQL files, and import them one at a time."
 
 _POLL_SECONDS: Final = 0.05
-_READ_BYTES: Final = 1 << 20
+_READ_BLOCK_BYTES: Final = 1 << 20
 _MAX_SYMLINKS: Final = 40
 
 
-def descriptor_of(path: Path) -> int | None:
+def file_descriptor_for_path(path: Path) -> int | None:
     """Return the descriptor of this process that a path such as /dev/stdout or /dev/fd/63 names, or None."""
     for _ in range(_MAX_SYMLINKS):
         # The entries of /dev/fd are links on Linux, but not on macOS.
@@ -55,18 +55,20 @@ def is_stream(path: Path) -> bool:
         return False  # The caller reports the error when it opens the path.
 
 
-def receive(stream: Path, target: Path, stop: Stop, progress: ProgressCallback) -> None:
+def copy_stream_to_file(
+    stream: Path, target: Path, stop: CancellationToken, progress: ProgressCallback
+) -> None:
     """Copy a stream into a new file. Refuse an empty stream, which usually means that its producer failed."""
     size = 0
     try:
-        descriptor = _open(stream, os.O_RDONLY, stop)
+        descriptor = _open_stream(stream, os.O_RDONLY, stop)
     except OSError as error:
         raise ParameterError(f"the import input {stream} cannot be read: {error.strerror}") from error
     try:
         with translate_file_errors(target), target.open("xb") as file:
             while True:
                 _wait_until_ready(descriptor, stop, writing=False)
-                block = os.read(descriptor, _READ_BYTES)
+                block = os.read(descriptor, _READ_BLOCK_BYTES)
                 if not block:
                     break
                 size += len(block)
@@ -89,11 +91,11 @@ def receive(stream: Path, target: Path, stop: Stop, progress: ProgressCallback) 
         )
 
 
-def send(source: Path, stream: Path, stop: Stop) -> None:
+def copy_file_to_stream(source: Path, stream: Path, stop: CancellationToken) -> None:
     """Copy a file into a stream."""
     size = 0
     try:
-        descriptor = _open(stream, os.O_WRONLY, stop)
+        descriptor = _open_stream(stream, os.O_WRONLY, stop)
         try:
             with source.open("rb") as file:
                 # An inherited descriptor is blocking, and poll guarantees space for PIPE_BUF bytes only.
@@ -108,22 +110,22 @@ def send(source: Path, stream: Path, stop: Stop) -> None:
         ) from error
 
 
-def _open(stream: Path, flags: int, stop: Stop) -> int:
-    inherited = descriptor_of(stream)
+def _open_stream(stream: Path, flags: int, stop: CancellationToken) -> int:
+    inherited = file_descriptor_for_path(stream)
     if inherited is not None:
         # Opening the path again would lose the offset of a redirected file, and fails for a socket.
         return os.dup(inherited)
     while True:
-        stop.check()
+        stop.raise_if_cancelled_or_expired()
         try:
             return os.open(stream, flags | os.O_NONBLOCK | os.O_NOCTTY)
         except OSError as error:
             if error.errno != errno.ENXIO or not stream.is_fifo():
                 raise
-        machine.here.sleep(_POLL_SECONDS)  # The named pipe has no reader yet.
+        machine.current_machine.sleep(_POLL_SECONDS)  # The named pipe has no reader yet.
 
 
-def _wait_until_ready(descriptor: int, stop: Stop, *, writing: bool) -> None:
-    stop.check()
-    while not machine.here.wait_until_ready(descriptor, _POLL_SECONDS, writing=writing):
-        stop.check()
+def _wait_until_ready(descriptor: int, stop: CancellationToken, *, writing: bool) -> None:
+    stop.raise_if_cancelled_or_expired()
+    while not machine.current_machine.wait_until_ready(descriptor, _POLL_SECONDS, writing=writing):
+        stop.raise_if_cancelled_or_expired()

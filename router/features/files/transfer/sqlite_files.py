@@ -11,8 +11,8 @@ import apsw
 from raylite.actors.features.feed.store import remove_feed
 from raylite.actors.features.files.functions import add_file_functions
 from raylite.actors.features.files.sqlite_file import CORRUPT_FILE_ADVICE
-from raylite.actors.features.vectors.files import replace_indexes_with_requests
-from raylite.actors.platform.stop import Stop
+from raylite.actors.features.vectors.files import replace_indexes_with_rebuild_requests
+from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.actors.sqlite.errors import translate_error
@@ -21,12 +21,12 @@ from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Corrupt, Interrupted, ParameterError, StatementError
 from raylite.router.features.files.transfer.local_files import temporary_path_beside
 
-_PROGRESS_STEPS: Final = 100_000
+_VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 _PAGE_SIZE_FIELD: Final = slice(16, 18)
 _RESERVED_BYTES_FIELD: Final = slice(20, 21)
 
 
-def copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
+def copy_database(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
     """Copy one state of a database, including its WAL. Other programs may use the database meanwhile. Blocks.
 
     Raises:
@@ -36,7 +36,7 @@ def copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
         header = file.read(_RESERVED_BYTES_FIELD.stop)
     try:
         if int.from_bytes(header[_PAGE_SIZE_FIELD]) == PAGE_SIZE and header[_RESERVED_BYTES_FIELD] == b"\0":
-            Snapshot(path).copy(target, lambda _: stop.check())
+            Snapshot(path).copy(target, lambda _: stop.raise_if_cancelled_or_expired())
         else:
             _rewrite_with_standard_pages(path, target, stop)
     except Corrupt as error:
@@ -53,7 +53,7 @@ def copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
         ) from error
 
 
-def drop_feed(path: Path) -> None:
+def drop_change_feed(path: Path) -> None:
     """Remove the change feed from an exported file, as a SQL dump does. The feed holds deleted rows. Blocks."""
     try:
         with contextlib.closing(apsw.Connection(str(path))) as connection:
@@ -63,14 +63,14 @@ def drop_feed(path: Path) -> None:
         raise translate_error(error, str(path)) from error
 
 
-def make_portable(path: Path, stop: Stop) -> None:
+def replace_vector_indexes_with_definitions(path: Path, stop: CancellationToken) -> None:
     """Replace the vector indexes of an exported file with their definitions, so that any SQLite can use it. Blocks."""
     opened = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     connection = typed_connection(opened)
     try:
-        connection.set_progress_handler(lambda: stop.is_due, _PROGRESS_STEPS)
+        connection.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
         add_file_functions(opened)
-        if replace_indexes_with_requests(connection):
+        if replace_indexes_with_rebuild_requests(connection):
             # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
             with temporary_path_beside(path) as compact:
                 connection.execute("VACUUM INTO ?", (str(compact.absolute()),))
@@ -85,7 +85,7 @@ def make_portable(path: Path, stop: Stop) -> None:
         connection.close(True)
 
 
-def _rewrite_with_standard_pages(path: Path, target: Path, stop: Stop) -> None:
+def _rewrite_with_standard_pages(path: Path, target: Path, stop: CancellationToken) -> None:
     """Rewrite the database with raylite's page size and no reserved bytes."""
     try:
         source = apsw.Connection(
@@ -96,7 +96,7 @@ def _rewrite_with_standard_pages(path: Path, target: Path, stop: Stop) -> None:
     try:
         source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
-        source.set_progress_handler(lambda: stop.is_due, _PROGRESS_STEPS)
+        source.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
         view = typed_connection(source)
         add_file_functions(source)
         view.execute(f"PRAGMA page_size={PAGE_SIZE}")

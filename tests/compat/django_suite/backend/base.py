@@ -22,7 +22,7 @@ SKIPPED = {
 }
 
 
-class Features(django_backend.Features):
+class Features(django_backend.RayliteDatabaseFeatures):
     @cached_property  # one of the tests assigns to it
     def django_test_skips(self) -> dict[str, set[str]]:  # type: ignore[override]  # Django's is one, too
         return {**super().django_test_skips, **SKIPPED}

@@ -12,7 +12,7 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import OutcomeUnknown, Overloaded
 from raylite.router.admin import matching
 from raylite.router.cli.migrations import migrations, report
-from raylite.router.cli.migrations.rollout import roll_out
+from raylite.router.cli.migrations.rollout import roll_out_migrations
 from raylite.router.client import api
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.execution.background import background
@@ -34,8 +34,8 @@ def folder(system, tmp_path, monkeypatch):
     for name in TENANTS:
         raylite.connect(name).exec("DROP TABLE IF EXISTS log; DROP TABLE IF EXISTS d1_migrations")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(matching, "PAGE_DATABASES", 2)
-    monkeypatch.setattr(matching, "BACKOFF", Backoff(0.001, 0.01))
+    monkeypatch.setattr(matching, "DATABASES_PER_PAGE", 2)
+    monkeypatch.setattr(matching, "RETRY_BACKOFF", Backoff(0.001, 0.01))
     made = tmp_path / "migrations"
     made.mkdir()
     (made / "1_a.sql").write_text("CREATE TABLE IF NOT EXISTS log (n); INSERT INTO log VALUES (1)")
@@ -104,7 +104,7 @@ def test_interrupted_rollout_resumes(monkeypatch):
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(report, "_describe", interrupt)
+        patch.setattr(report, "_describe_outcome", interrupt)
         assert (
             "Run the command again"
             in cli("migrations", "apply", "tenant-*", "--parallel", 2, status=1).stderr
@@ -114,17 +114,17 @@ def test_interrupted_rollout_resumes(monkeypatch):
 
 
 def test_concurrent_rollouts_apply_nothing_twice(folder, tmp_path):
-    staged = migrations.stage(migrations.files(folder), tmp_path)
+    staged = migrations.stage_migration_files(migrations.list_migration_files(folder), tmp_path)
 
     async def rollout():
-        return [one async for one in roll_out("tenant-*", staged, 3, apply=True)]
+        return [one async for one in roll_out_migrations("tenant-*", staged, 3, apply=True)]
 
     async def both():
         return await asyncio.gather(rollout(), rollout())
 
     first, second = background.run(both())
     assert [one.error for one in first + second] == [None] * 6
-    assert sum(len(one.applied) for one in first + second) == 6
+    assert sum(len(one.applied_migrations) for one in first + second) == 6
     assert logs() == [[1, 2]] * 3
 
 
@@ -185,7 +185,7 @@ def test_retries_have_a_deadline(monkeypatch):
         raise Overloaded("the host is full", 1)
 
     before_import(monkeypatch, overloaded)
-    monkeypatch.setattr(matching, "RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(matching, "RETRY_DEADLINE_SECONDS", 0.02)
     assert [one["error"] for one in apply(status=1)["failed"].values()] == ["Overloaded"] * 3
 
 
@@ -232,7 +232,7 @@ def test_concurrency_is_bounded():
         started.append(number)
         return number
 
-    results = matching.blocking(matching.map_databases(entries(), work, 3))
+    results = matching.iterate_blocking(matching.map_databases(entries(), work, 3))
     for consumed, _ in enumerate(results):
         assert len(started) == min(10, consumed + 3)
 

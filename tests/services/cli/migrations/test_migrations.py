@@ -53,14 +53,14 @@ async def rows(database: AsyncDatabase, sql: str) -> list[object]:
 
 
 async def names(database: AsyncDatabase, folder: Path) -> list[str]:
-    return [path.name for path in await migrations.pending(database, folder)]
+    return [path.name for path in await migrations.find_pending_migrations(database, folder)]
 
 
 def test_migrations_are_applied_in_order_and_the_one_that_fails_changes_nothing(
     tmp_path: Path, folder: Path
 ) -> None:
     async def case(database: AsyncDatabase) -> None:
-        first, second, wrong = await migrations.pending(database, folder)
+        first, second, wrong = await migrations.find_pending_migrations(database, folder)
         assert await rows(database, "SELECT count(*) FROM sqlite_schema") == [0]  # to ask writes nothing
         assert await migrations.apply(database, first)
         assert await names(database, folder) == [second.name, wrong.name]
@@ -95,7 +95,7 @@ def test_a_table_that_is_made_anew_takes_no_rows_with_it_that_refer_to_it(
     )
 
     async def case(database: AsyncDatabase) -> None:
-        first, second, wrong = await migrations.pending(database, folder)
+        first, second, wrong = await migrations.find_pending_migrations(database, folder)
         wrong.path.write_text("INSERT INTO nowhere VALUES (1)")
         assert await migrations.apply(database, first)
         assert await migrations.apply(database, second)
@@ -115,7 +115,7 @@ def test_a_migration_that_ends_within_a_comment_is_noted(tmp_path: Path, folder:
     )
 
     async def case(database: AsyncDatabase) -> None:
-        first, second, _ = await migrations.pending(database, folder)
+        first, second, _ = await migrations.find_pending_migrations(database, folder)
         assert [await migrations.apply(database, path) for path in (first, second, second)] == [
             True,
             True,
@@ -130,7 +130,7 @@ def test_of_two_who_apply_one_at_the_same_time_one_does(tmp_path: Path, folder: 
     (folder / "0002_trigger.sql").write_text("INSERT INTO users (name) VALUES ('once')")
 
     async def case(database: AsyncDatabase) -> None:
-        first, second, _ = await migrations.pending(database, folder)
+        first, second, _ = await migrations.find_pending_migrations(database, folder)
         for path in (first, second):
             done = await asyncio.gather(*(migrations.apply(database, path) for _ in range(3)))
             assert sorted(done) == [False, False, True]
@@ -157,9 +157,9 @@ def test_whether_it_was_applied_is_looked_up_when_nobody_says(
         raise NoQuorum("shop", 2, 3)
 
     async def case(database: AsyncDatabase) -> None:
-        first, *_ = await migrations.pending(database, folder)
+        first, *_ = await migrations.find_pending_migrations(database, folder)
         if applied is None:
-            monkeypatch.setattr(migrations, "_applied", away)
+            monkeypatch.setattr(migrations, "_fetch_applied_names", away)
         if applied:
             assert await migrations.apply(database, first)
         else:
@@ -170,17 +170,19 @@ def test_whether_it_was_applied_is_looked_up_when_nobody_says(
 
 
 def test_a_new_migration_has_the_next_number_as_wrangler_counts(tmp_path: Path, folder: Path) -> None:
-    made = migrations.create(folder, "add an index", NOW)
+    made = migrations.create_migration_file(folder, "add an index", NOW)
     assert made.name == "0004_add_an_index.sql"
     assert made.read_text() == "-- Migration number: 0004 \t 2026-01-02T03:04:05.678Z\n"
     (folder / "12000_far.sql").write_text("")
-    assert migrations.create(folder, "x", NOW).name == "12001_x.sql"
-    assert migrations.create(tmp_path / "new" / "folder", "first", NOW).name == "0001_first.sql"
+    assert migrations.create_migration_file(folder, "x", NOW).name == "12001_x.sql"
+    assert (
+        migrations.create_migration_file(tmp_path / "new" / "folder", "first", NOW).name == "0001_first.sql"
+    )
     for wrong in ("", "  ", "../x", "a\0b"):
         with pytest.raises(ParameterError, match="cannot be used in a file name"):
-            migrations.create(folder, wrong, NOW)
+            migrations.create_migration_file(folder, wrong, NOW)
     with pytest.raises(ParameterError, match=r"the migrations folder .*missing does not exist"):
-        migrations.files(tmp_path / "missing")
+        migrations.list_migration_files(tmp_path / "missing")
 
 
 @pytest.fixture
@@ -190,7 +192,7 @@ def migrate(database, served, tmp_path):
 
     async def apply(folder):
         target = served.drivers[-1].database()
-        for migration in await migrations.pending(target, folder):
+        for migration in await migrations.find_pending_migrations(target, folder):
             assert await migrations.apply(target, migration)
         return await rows(target, "SELECT name FROM log ORDER BY rowid")
 
@@ -217,7 +219,7 @@ def test_all_layouts_are_applied_once_in_numeric_order(migrate, tmp_path, capsys
     assert migrate(*ordered, "._1_a.sql", ".old/migration.sql") == ordered
     assert migrate() == ordered
     assert capsys.readouterr().err == ""
-    assert migrations.create(tmp_path, "f", NOW).name == "0011_f.sql"
+    assert migrations.create_migration_file(tmp_path, "f", NOW).name == "0011_f.sql"
 
 
 @pytest.mark.parametrize(
@@ -231,7 +233,7 @@ def test_all_layouts_are_applied_once_in_numeric_order(migrate, tmp_path, capsys
 def test_names_sort_as_text_with_every_number_by_value(tmp_path, ordered):
     for name in ordered:
         (tmp_path / name).touch()
-    assert [one.name for one in migrations.files(tmp_path)] == ordered
+    assert [one.name for one in migrations.list_migration_files(tmp_path)] == ordered
 
 
 def test_other_sql_files_are_named_and_not_applied(migrate, capsys):

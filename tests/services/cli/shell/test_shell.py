@@ -71,7 +71,7 @@ def values(shop):
 
 
 def primary():
-    return process.local.system._services["primary:shop"]
+    return process.local.system._actors_by_name["primary:shop"]
 
 
 # Scripts
@@ -130,7 +130,7 @@ def test_rows_are_printed_before_the_query_ends_and_stopping_the_output_stops_it
     stdout = Head()
     script = ShellInterpreter(ShellConnection(shop), Printer(stdout, "table"), is_interactive=False)
     with suppress(BrokenPipeError):
-        script.run_text(ENDLESS.replace("max(i) FROM n", "i FROM n WHERE i < 20000"))
+        script.run_typed_input(ENDLESS.replace("max(i) FROM n", "i FROM n WHERE i < 20000"))
     assert stdout.getvalue().split() == ["i", "----", "1"]
     await_queries(lambda queries: not queries)
 
@@ -232,9 +232,9 @@ def test_invalid_command_is_explained(shop, script, message):
 
 
 def test_typed_bytes_that_are_not_utf8_do_not_end_the_shell(shell, tmp_path, capsys):
-    shell.run_text("SELECT 'caf\udce9';")
+    shell.run_typed_input("SELECT 'caf\udce9';")
     assert "cannot be encoded as UTF-8" in capsys.readouterr().err
-    shell.run_text(".once out.txt\n.print caf\udce9")
+    shell.run_typed_input(".once out.txt\n.print caf\udce9")
     assert (tmp_path / "out.txt").read_text() == "caf\\udce9\n"
 
 
@@ -254,34 +254,36 @@ def test_help_describes_every_command_within_80_columns(shop):
 
 
 def test_transaction_survives_a_failed_statement(shop, shell):
-    shell.run_text("BEGIN; INSERT INTO t VALUES (1); INSERT INTO t VALUES (1); INSERT INTO t VALUES (2);")
-    assert (shell.connection.state, values(shop)) == (TransactionState.OPEN, [])
+    shell.run_typed_input(
+        "BEGIN; INSERT INTO t VALUES (1); INSERT INTO t VALUES (1); INSERT INTO t VALUES (2);"
+    )
+    assert (shell.connection.transaction_state, values(shop)) == (TransactionState.OPEN, [])
     assert "Other writes wait" in terminal._transaction_status_line(shell)
-    shell.run_text("SAVEPOINT s; INSERT INTO t VALUES (3); ROLLBACK TO s; COMMIT;")
-    assert (shell.connection.state, values(shop)) == (TransactionState.NONE, [1])
+    shell.run_typed_input("SAVEPOINT s; INSERT INTO t VALUES (3); ROLLBACK TO s; COMMIT;")
+    assert (shell.connection.transaction_state, values(shop)) == (TransactionState.NONE, [1])
 
 
 async def expire_transaction():
     transactions = primary()._dispatcher.transactions
-    (transaction,) = transactions._open.values()
+    (transaction,) = transactions._open_transactions.values()
     transaction.timeout_timer.cancel()
-    transactions._time_out(transaction, transaction.idle_deadline)
+    transactions._on_timeout(transaction, transaction.idle_deadline)
 
 
 @pytest.mark.parametrize("end", ["ROLLBACK;", "COMMIT;"])
 def test_statements_after_an_idle_transaction_is_lost_are_not_committed(shop, shell, capsys, end):
-    shell.run_text("BEGIN; INSERT INTO t VALUES (1);")
+    shell.run_typed_input("BEGIN; INSERT INTO t VALUES (1);")
     background.run(expire_transaction(), 60)
     for sql in ("INSERT INTO t VALUES (2);", "BEGIN;", "INSERT INTO t VALUES (3);"):
         capsys.readouterr()
-        shell.run_text(sql)
+        shell.run_typed_input(sql)
         assert capsys.readouterr().err == (
             "Error: The transaction was rolled back (the transaction was idle for 600 s). "
             "None of its writes were applied. Enter ROLLBACK; and then run the whole transaction again.\n"
         )
-    shell.run_text(end)
+    shell.run_typed_input(end)
     assert ("None of its writes" in capsys.readouterr().err) == (end == "COMMIT;")
-    shell.run_text("INSERT INTO t VALUES (4);")
+    shell.run_typed_input("INSERT INTO t VALUES (4);")
     assert values(shop) == [4]
 
 
@@ -289,10 +291,10 @@ def test_statements_after_an_idle_transaction_is_lost_are_not_committed(shop, sh
     "sql", ["INSERT OR ROLLBACK INTO t VALUES (1);", "INSERT INTO items VALUES (9); COMMIT;"]
 )
 def test_error_that_ends_the_transaction_says_so(shop, shell, capsys, sql):
-    shell.run_text(f"BEGIN; INSERT INTO t VALUES (1); {sql}")
+    shell.run_typed_input(f"BEGIN; INSERT INTO t VALUES (1); {sql}")
     assert "The transaction was rolled back" in capsys.readouterr().err
-    assert shell.connection.state is TransactionState.LOST
-    shell.run_text("ROLLBACK; INSERT INTO t VALUES (2);")
+    assert shell.connection.transaction_state is TransactionState.LOST
+    shell.run_typed_input("ROLLBACK; INSERT INTO t VALUES (2);")
     assert values(shop) == [2]
 
 
@@ -352,14 +354,14 @@ def test_write_that_outruns_ctrl_c_is_reported_as_committed(shop, shell, capsys,
         blocker.execute("SELECT 1")
         monkeypatch.setattr(QueryRequest, "cancel", lambda request: blocker.rollback())
         with ctrl_c_during(sql):
-            shell.run_text(sql)
+            shell.run_typed_input(sql)
     assert "Its changes were committed" in capsys.readouterr().err
     assert values(shop) == [1]
 
 
 def test_ctrl_c_during_the_output_of_a_write_does_not_claim_to_cancel_it(shop, shell, capsys):
     with patch.object(Printer, "rows", side_effect=KeyboardInterrupt):
-        shell.run_text("INSERT INTO t VALUES (1) RETURNING a")
+        shell.run_typed_input("INSERT INTO t VALUES (1) RETURNING a")
     assert "already finished" in capsys.readouterr().err
     assert values(shop) == [1]
 

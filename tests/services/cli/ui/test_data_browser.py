@@ -6,7 +6,7 @@ import raylite
 from raylite.router.cli.ui import difference
 from raylite.router.cli.ui.schema_tab import read_schema
 from raylite.router.cli.ui.sql_tab import run_sql
-from raylite.router.cli.ui.table_sql import RowFilter, SortOrder, describe, fetch, list_tables
+from raylite.router.cli.ui.table_sql import RowFilter, SortOrder, describe_table, fetch_rows, list_tables
 from raylite.router.cli.ui.values import MAX_CELL_LENGTH, editable_text
 
 BIG = 2**53 + 1
@@ -20,11 +20,11 @@ def db():
 
 def create(db, name, script):
     db.exec(script)
-    return describe(db, name)
+    return describe_table(db, name)
 
 
 def everything(db, table):
-    return fetch(db, table.rows())
+    return fetch_rows(db, table.rows())
 
 
 def test_sorting_and_paging_cover_the_whole_table(db):
@@ -34,14 +34,15 @@ def test_sorting_and_paging_cover_the_whole_table(db):
     rows = [(n, n % 100) for n in range(700)]
     db.prepare("INSERT INTO many VALUES (?, ?)").run_many(rows)
     pages = [
-        fetch(db, table.page((), SortOrder(1, descending=True), 100, offset)) for offset in range(0, 700, 100)
+        fetch_rows(db, table.page_sql((), SortOrder(1, descending=True), 100, offset))
+        for offset in range(0, 700, 100)
     ]
     assert [(n, balance) for page in pages for _, n, balance in page] == sorted(
         rows, key=lambda row: row[::-1]
     )[::-1]
     filters = [RowFilter(table.columns[1], "≥", "90"), RowFilter(table.columns[0], "≠", "91")]
-    assert fetch(db, table.count(filters)) == [[69]]
-    assert fetch(db, table.page(filters, SortOrder(0), 2, 1)) == [[92, 92, 92], [93, 93, 93]]
+    assert fetch_rows(db, table.count_sql(filters)) == [[69]]
+    assert fetch_rows(db, table.page_sql(filters, SortOrder(0), 2, 1)) == [[92, 92, 92], [93, 93, 93]]
 
 
 def test_filters_distinguish_types_and_have_no_wildcards(db):
@@ -54,7 +55,9 @@ def test_filters_distinguish_types_and_have_no_wildcards(db):
         ("=", "x'01FF'"): [b"\x01\xff"], ("=", str(BIG)): [BIG], ("≠", "1"): [None, "", *values[3:]],
     }  # fmt: skip
     for (operator, text), rows in expected.items():
-        assert fetch(db, table.rows([RowFilter(table.columns[0], operator, text)])) == [[one] for one in rows]
+        assert fetch_rows(db, table.rows([RowFilter(table.columns[0], operator, text)])) == [
+            [one] for one in rows
+        ]
 
 
 def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
@@ -62,10 +65,12 @@ def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
     table = create(db, name, """CREATE TABLE "a ""b""; --" (RowId, t, "x""?1.{}", "order" DEFAULT 7)""")
     assert ([one.name for one in table.columns], everything(db, table)) == (columns, [])
     for values in ({"RowId": 1, columns[2]: "b"}, {"RowId": 1, columns[2]: "a"}, {}):
-        fetch(db, table.insert(values))
-    first, second = fetch(db, table.page([RowFilter(table.columns[2], "is not NULL")], SortOrder(2), 9, 0))
-    fetch(db, table.update(first, columns[2], b"\x00"))
-    fetch(db, table.delete(second))
+        fetch_rows(db, table.insert_sql(values))
+    first, second = fetch_rows(
+        db, table.page_sql([RowFilter(table.columns[2], "is not NULL")], SortOrder(2), 9, 0)
+    )
+    fetch_rows(db, table.update_sql(first, columns[2], b"\x00"))
+    fetch_rows(db, table.delete_sql(second))
     assert everything(db, table) == [[1, None, b"\x00", 7], [None, None, None, 7]]
 
 
@@ -74,10 +79,10 @@ def test_each_key_of_a_table_without_rowid_names_one_row(db):
     table = create(db, "keyed", script)
     keys = [("a", BIG), ("A", BIG), ("a", BIG - 1), (b"a", BIG), ("k" * 3 * MAX_CELL_LENGTH, 0)]
     for k, n in keys:
-        fetch(db, table.insert({"k": k, "n": n}))
-    for number, row in enumerate(fetch(db, table.page((), None, 9, 0))):
-        assert db.execute(*table.update(row, "v", number)).meta.changes == 1
-        assert db.execute(*table.delete(row)).meta.changes == 1
+        fetch_rows(db, table.insert_sql({"k": k, "n": n}))
+    for number, row in enumerate(fetch_rows(db, table.page_sql((), None, 9, 0))):
+        assert db.execute(*table.update_sql(row, "v", number)).meta.changes == 1
+        assert db.execute(*table.delete_sql(row)).meta.changes == 1
     assert everything(db, table) == []
 
 
@@ -87,13 +92,13 @@ def test_edit_spares_a_row_that_has_taken_over_the_rowid(db, columns):
         f"DROP TABLE IF EXISTS reused; CREATE TABLE reused ({columns}); INSERT INTO reused VALUES ('a', 1)"
     )
     table = create(db, "reused", script)
-    (stale,) = fetch(db, table.page((), None, 9, 0))
+    (stale,) = fetch_rows(db, table.page_sql((), None, 9, 0))
     db.exec("DELETE FROM reused; INSERT INTO reused VALUES ('A', 1)")
-    (current,) = fetch(db, table.page((), None, 9, 0))
+    (current,) = fetch_rows(db, table.page_sql((), None, 9, 0))
     assert stale[0] == current[0]
-    for sql in (table.update(stale, "v", 2), table.delete(stale)):
+    for sql in (table.update_sql(stale, "v", 2), table.delete_sql(stale)):
         assert db.execute(*sql).meta.changes == 0
-    assert db.execute(*table.update(current, "v", 2)).meta.changes == 1
+    assert db.execute(*table.update_sql(current, "v", 2)).meta.changes == 1
 
 
 def test_views_and_virtual_tables_are_listed_and_generated_columns_are_marked(db):
@@ -104,16 +109,18 @@ def test_views_and_virtual_tables_are_listed_and_generated_columns_are_marked(db
         CREATE VIEW doubled AS SELECT a.twice, b.twice FROM base AS a, base AS b WHERE a.n < b.n;
         CREATE VIRTUAL TABLE search USING fts5(body); CREATE TABLE shadowed (rowid, _rowid_, oid)""",
     )
-    listed, search = list_tables(db), describe(db, "search")
+    listed, search = list_tables(db), describe_table(db, "search")
     assert (listed["doubled"], listed["search"], "search_data" in listed) == ("view", "virtual", False)
-    assert (view.key, describe(db, "shadowed").key) == ((), ())
-    assert fetch(db, view.page([RowFilter(view.columns[1], ">", "3")], SortOrder(1), 9, 0)) == [[2, 4]]
-    assert [one.is_generated for one in describe(db, "base").columns] == [False, True]
-    fetch(db, search.insert({"body": "old"}))
-    fetch(db, search.update([1, "old"], "body", "new"))
+    assert (view.key_columns, describe_table(db, "shadowed").key_columns) == ((), ())
+    assert fetch_rows(db, view.page_sql([RowFilter(view.columns[1], ">", "3")], SortOrder(1), 9, 0)) == [
+        [2, 4]
+    ]
+    assert [one.is_generated for one in describe_table(db, "base").columns] == [False, True]
+    fetch_rows(db, search.insert_sql({"body": "old"}))
+    fetch_rows(db, search.update_sql([1, "old"], "body", "new"))
     assert everything(db, search) == [["new"]]
     with pytest.raises(raylite.StatementError, match="no such table"):
-        describe(db, "missing")
+        describe_table(db, "missing")
 
 
 def test_page_cuts_long_values_and_a_cut_value_is_read_only(db):
@@ -122,12 +129,12 @@ def test_page_cuts_long_values_and_a_cut_value_is_read_only(db):
     for one in values:  # a string with a NUL character cannot be bound
         mark, bound = ("CAST(? AS TEXT)", one.encode()) if isinstance(one, str) else ("?", one)
         db.execute(f"INSERT INTO long VALUES ({mark})", [bound])
-    shown = [value for _, value in fetch(db, table.page((), None, 9, 0))]
+    shown = [value for _, value in fetch_rows(db, table.page_sql((), None, 9, 0))]
     assert max(map(len, shown)) == MAX_CELL_LENGTH + 1
     assert [editable_text(one, is_text=True) for one in shown] == [None, None, None, values[3]]
     assert everything(db, table) == [[one] for one in values]
-    for row in fetch(db, table.page((), None, 9, 0)):
-        assert db.execute(*table.delete(row)).meta.changes == 1
+    for row in fetch_rows(db, table.page_sql((), None, 9, 0)):
+        assert db.execute(*table.delete_sql(row)).meta.changes == 1
 
 
 def test_schema_has_constraints_references_indexes_and_triggers(db):
@@ -165,7 +172,7 @@ def test_comparison_survives_a_new_column_and_invents_no_change_at_its_limit(db,
     db.exec("INSERT INTO c VALUES (5, 6)")
     deleted, changed = ["deleted", "w", None], ["changed", "x", "NULL → 1"]
     assert difference.compare_table(db.at(bookmark), db, "c").rows == [deleted, ["added", 5, 6], changed]
-    monkeypatch.setattr(difference, "COMPARED_ROWS", 3)
+    monkeypatch.setattr(difference, "MAX_COMPARED_ROWS", 3)
     assert difference.compare_table(db.at(bookmark), db, "c") == difference.TableDifference(
         ["a", "b"], [deleted, changed], True
     )

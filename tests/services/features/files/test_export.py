@@ -179,9 +179,9 @@ def test_an_actor_takes_so_many_exports_at_a_time_and_stops_with_some_under_way(
         last = await system.query(PRIMARY, ROWS, mode=Mode.RUN, seconds=30)
         request = OpenExport(system.database_id, last.bookmark, 60.0)
         for _ in range(limits.TRANSFERS):
-            await driver.request(PRIMARY, request, 10)
+            await driver.send_transfer_request(PRIMARY, request, 10)
         with pytest.raises(Overloaded):
-            await driver.request(PRIMARY, request, 10)
+            await driver.send_transfer_request(PRIMARY, request, 10)
         assert Bookmark.parse(last.bookmark)
         await system.end(PRIMARY)
         assert not spooled(system)

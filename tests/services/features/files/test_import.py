@@ -211,26 +211,26 @@ def test_what_does_not_fit_is_refused_at_once(tmp_path: Path) -> None:
             return OpenImport(system.database_id, TransferFormat.SQL, size)
 
         with pytest.raises(LimitExceeded):
-            await driver.request(PRIMARY, opening(limits.TRANSFER_BYTES + 1), 10)
+            await driver.send_transfer_request(PRIMARY, opening(limits.TRANSFER_BYTES + 1), 10)
         with pytest.raises(LimitExceeded):
-            await driver.request(PRIMARY, opening(-1), 10)
-        opened = await driver.request(PRIMARY, opening(3), 10)
+            await driver.send_transfer_request(PRIMARY, opening(-1), 10)
+        opened = await driver.send_transfer_request(PRIMARY, opening(3), 10)
         assert isinstance(opened, TransferOpened)
         for offset, data in ((-1, b"x"), (0, b"four"), (3, b"x")):
             with pytest.raises(ParameterError):
-                await driver.request(PRIMARY, WriteImport(opened.transfer, offset, data), 10)
+                await driver.send_transfer_request(PRIMARY, WriteImport(opened.transfer_id, offset, data), 10)
         with pytest.raises(ParameterError, match="checksum does not match"):
-            await driver.request(PRIMARY, RunImport(opened.transfer, "0" * 32, 10.0), 10)
+            await driver.send_transfer_request(PRIMARY, RunImport(opened.transfer_id, "0" * 32, 10.0), 10)
         with pytest.raises(OutcomeUnknown, match="already"):
-            await driver.request(PRIMARY, RunImport(opened.transfer, "0" * 32, 10.0), 10)
-        await driver.request(PRIMARY, CloseTransfer(opened.transfer), 10)
-        await driver.request(PRIMARY, CloseTransfer(opened.transfer), 10)
+            await driver.send_transfer_request(PRIMARY, RunImport(opened.transfer_id, "0" * 32, 10.0), 10)
+        await driver.send_transfer_request(PRIMARY, CloseTransfer(opened.transfer_id), 10)
+        await driver.send_transfer_request(PRIMARY, CloseTransfer(opened.transfer_id), 10)
         with pytest.raises(Unreachable):
-            await driver.request(PRIMARY, RunImport(opened.transfer, "0" * 32, 10.0), 10)
+            await driver.send_transfer_request(PRIMARY, RunImport(opened.transfer_id, "0" * 32, 10.0), 10)
         for _ in range(limits.TRANSFERS):
-            await driver.request(PRIMARY, opening(1), 10)
+            await driver.send_transfer_request(PRIMARY, opening(1), 10)
         with pytest.raises((Overloaded, StorageFull)):
-            await driver.request(PRIMARY, opening(1), 10)
+            await driver.send_transfer_request(PRIMARY, opening(1), 10)
         assert len(spooled(system)) == limits.TRANSFERS
         assert "primary" in names(system.directory)
 

@@ -75,9 +75,9 @@ def test_key_option_chooses_the_rows(shop, tmp_path):
 def test_missing_keys_get_defaults_without_a_chunk_for_each(
     shop, tmp_path, monkeypatch, chunk_bytes, several
 ):
-    chunks, chunk = [], batches.Chunk
-    monkeypatch.setattr(batches, "Chunk", lambda *fields: chunks.append(1) or chunk(*fields))
-    monkeypatch.setattr(batches, "_ENCODED_BYTES", chunk_bytes)
+    chunks, chunk = [], batches.RowChunk
+    monkeypatch.setattr(batches, "RowChunk", lambda *fields: chunks.append(1) or chunk(*fields))
+    monkeypatch.setattr(batches, "_MAX_ENCODED_CHUNK_BYTES", chunk_bytes)
     path = tmp_path / "t.json"
     path.write_text(json.dumps([{"a": "1", "b": None}, {"b": "x"}, {"a": 2}, {"g": 0}] * 25))
     found = loaded(shop, path, "(a INTEGER DEFAULT (3 + 4), b DEFAULT 'n', g AS (1))")

@@ -12,14 +12,14 @@ import pytest
 from tests.doc_examples import examples
 
 import raylite
-from raylite.actors.sqlite.deadline import Deadline
+from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.policies import limits
 from raylite.router.client import api
 from raylite.router.features.files import loading
-from raylite.router.features.files.tables.arrow_batches import from_arrow
+from raylite.router.features.files.tables.arrow_batches import batches_from_arrow
 from raylite.router.features.files.tables.options import ReadOptions
 from raylite.router.ray_data import staging as staging_module
-from raylite.router.ray_data.staging import Staging
+from raylite.router.ray_data.staging import StagingTable
 
 
 def rows(database, sql="SELECT * FROM t"):
@@ -70,7 +70,7 @@ def test_load_reads_a_pipe_and_applies_defaults_and_triggers(database):
     ],
 )
 def test_failed_load_names_the_row_and_leaves_nothing(database, monkeypatch, clause, where):
-    monkeypatch.setattr(limits, "LOAD_CHUNK_VALUES", 200)
+    monkeypatch.setattr(limits, "TABLE_LOAD_CHUNK_VALUES", 200)
     database.exec(f"CREATE TABLE t (a UNIQUE {clause})")
     with pytest.raises(raylite.ConstraintError, match=where):
         database.load("t", pa.table({"a": [*range(250), 7, *range(300, 309)]}))
@@ -89,7 +89,7 @@ def test_rows_that_reference_later_rows_load_without_a_scan_for_each(database):
     count = 3000
     with pytest.MonkeyPatch.context() as patch:
         checks = []  # one for every 100,000 steps of SQLite; a scan for each row would take 14 million steps
-        patch.setattr(Deadline, "should_stop", lambda *_: checks.append(1))
+        patch.setattr(QueryDeadline, "should_stop", lambda *_: checks.append(1))
         database.load("t", pa.table({"id": range(count), "boss": [count - 1] * count}))
     assert len(checks) < 20
     with pytest.raises(raylite.ConstraintError):
@@ -146,70 +146,72 @@ def test_failed_export_keeps_the_old_file(database, tmp_path):
 
 def batches(numbers, *, dies=False):
     for start in range(0, len(numbers), 10):
-        yield from from_arrow(pa.table({"n": numbers[start : start + 10]}))
+        yield from batches_from_arrow(pa.table({"n": numbers[start : start + 10]}))
     if dies:
         raise ConnectionError
 
 
 def test_repeated_and_reordered_attempts_write_each_row_once(database):
-    chance, staging, receipts = random.Random(1), Staging(database, "t"), []
+    chance, staging, receipts = random.Random(1), StagingTable(database, "t"), []
     worker = pickle.loads(pickle.dumps(staging))
     for task in range(3):
         numbers = range(30 * task, 30 * task + 30)
         with pytest.raises(ConnectionError):
-            worker.stage(database, batches(chance.sample(numbers, 15), dies=True))
-        attempts = [worker.stage(database, batches(chance.sample(numbers, 30))) for _ in range(2)]
+            worker.stage_batches(database, batches(chance.sample(numbers, 15), dies=True))
+        attempts = [worker.stage_batches(database, batches(chance.sample(numbers, 30))) for _ in range(2)]
         receipts.append(attempts[task % 2])
-    receipts.append(worker.stage(database, from_arrow(pa.table({"n": pa.array([], pa.string())}))))
+    receipts.append(
+        worker.stage_batches(database, batches_from_arrow(pa.table({"n": pa.array([], pa.string())})))
+    )
     assert tables(database) == [staging.name]
-    loaded = staging.commit(database, receipts, 60)
-    worker.stage(database, batches([1]))  # an attempt that Ray has given up is still running
-    staging.close(database)
+    loaded = staging.commit_to_target_table(database, receipts, 60)
+    worker.stage_batches(database, batches([1]))  # an attempt that Ray has given up is still running
+    staging.drop(database)
     with pytest.raises(raylite.StatementError, match="no such table"):
-        worker.stage(database, batches([1]))
+        worker.stage_batches(database, batches([1]))
     assert (loaded.rows, loaded.columns, tables(database)) == (90, {"n": "INTEGER"}, ["t"])
     assert sorted(rows(database)) == [(n,) for n in range(90)]
 
 
 def test_commit_whose_response_is_lost_is_applied_once(database, monkeypatch):
-    calls, load_staged = [], loading.load_staged
+    calls, load_from_staging_table = [], loading.load_from_staging_table
 
     async def lose_first_response(*arguments):
-        calls.append(await load_staged(*arguments))
+        calls.append(await load_from_staging_table(*arguments))
         if len(calls) == 1:
             raise raylite.OutcomeUnknown("shop", "the response was lost")
         return calls[-1]
 
-    monkeypatch.setattr(loading, "load_staged", lose_first_response)
-    monkeypatch.setattr(staging_module, "_RETRY", staging_module.Backoff(0.001, 0.001))
-    staging = Staging(database, "t")
-    staging.commit(database, [staging.stage(database, batches([1, 2]))], 60)
+    monkeypatch.setattr(loading, "load_from_staging_table", lose_first_response)
+    monkeypatch.setattr(staging_module, "_RETRY_BACKOFF", staging_module.Backoff(0.001, 0.001))
+    staging = StagingTable(database, "t")
+    staging.commit_to_target_table(database, [staging.stage_batches(database, batches([1, 2]))], 60)
     assert (len(calls), rows(database)) == (2, [(1,), (2,)])
 
 
 def test_commit_refuses_incomplete_staging_and_only_idle_staging_is_swept(database):
-    idle, active = Staging(database, "t"), Staging(database, "t")
-    receipt = active.stage(database, batches(range(20)))
+    idle, active = StagingTable(database, "t"), StagingTable(database, "t")
+    receipt = active.stage_batches(database, batches(range(20)))
     database.exec(f"UPDATE {idle.name} SET written_at = 0; DELETE FROM {active.name} WHERE number = 1")
-    newest = Staging(database, "t")
+    newest = StagingTable(database, "t")
     for staging in (idle, active):
         with pytest.raises(raylite.ParameterError, match="rows are missing"):
-            staging.commit(database, [receipt], 60)
+            staging.commit_to_target_table(database, [receipt], 60)
     assert tables(database) == [active.name, newest.name]
 
 
 def test_commit_that_exceeds_its_timeout_is_not_repeated(database, monkeypatch):
-    calls, load_staged = [], loading.load_staged
+    calls, load_from_staging_table = [], loading.load_from_staging_table
 
     async def count_calls(*arguments):
         calls.append(arguments)
         assert len(calls) == 1
-        return await load_staged(*arguments)
+        return await load_from_staging_table(*arguments)
 
-    monkeypatch.setattr(loading, "load_staged", count_calls)
-    staging = Staging(database, "t")
+    monkeypatch.setattr(loading, "load_from_staging_table", count_calls)
+    staging = StagingTable(database, "t")
     with pytest.raises(raylite.errors.Interrupted, match="timeout"):
-        staging.commit(database, [staging.stage(database, batches([1]))], 1e-9)
+        staging.commit_to_target_table(database, [staging.stage_batches(database, batches([1]))], 1e-9)
     assert tables(database) == [staging.name]
 
 
@@ -234,19 +236,21 @@ def test_dataset_with_float64_embeddings_gets_one_note(database, monkeypatch):
     from raylite.router.ray_data.datasink import StagingSink
 
     monkeypatch.setattr(api, "connect", lambda name: database)
-    staging = Staging(database, "t")
+    staging = StagingTable(database, "t")
     sink, block = StagingSink("shop", staging), pa.table({"e": [[0.5, 1.0]]})
     returned = [sink.write([one], None) for one in (block, block.to_pandas())]
     sink.on_write_complete(SimpleNamespace(write_returns=returned))
-    [note] = staging.commit(database, sink.receipts, 60).notes
+    [note] = staging.commit_to_target_table(database, sink.task_receipts, 60).notes
     assert note.startswith("Column 'e' ")
     assert 'astype("float32")' in note
 
 
 def test_staged_rows_are_converted_to_the_types_of_their_columns(database):
-    staging = Staging(database, "t", ReadOptions(types={"n": "INTEGER"}))
+    staging = StagingTable(database, "t", ReadOptions(types={"n": "INTEGER"}))
     with pytest.raises(raylite.ParameterError, match="column 'n' is INTEGER"):
-        staging.stage(database, batches(["many"]))
-    loaded = staging.commit(database, [staging.stage(database, batches([one])) for one in ("07", "08")], 60)
+        staging.stage_batches(database, batches(["many"]))
+    loaded = staging.commit_to_target_table(
+        database, [staging.stage_batches(database, batches([one])) for one in ("07", "08")], 60
+    )
     assert rows(database) == [(7,), (8,)]
     assert ["leading zeros" in note for note in loaded.notes] == [True]

@@ -18,8 +18,13 @@ from raylite.actors.registry.registry import Registry
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
-from raylite.policies.system import FollowerSite, Node
-from raylite.policies.versions import DATA_FORMAT, PROTOCOL, RELEASE, unknown_format
+from raylite.policies.system import FollowerLocation, Node
+from raylite.policies.versions import (
+    DATA_FORMAT_VERSION,
+    PROTOCOL_VERSION,
+    RELEASE_VERSION,
+    unknown_format_error,
+)
 from raylite.router.cli.lifecycle import cluster
 
 GOOD, OTHER = "a" * 56, "b" * 56
@@ -54,9 +59,9 @@ def contents(path):
 
 @pytest.mark.parametrize("start", STARTS)
 def test_future_data_directory_is_refused_unchanged(tmp_path, start):
-    DataDirectory(tmp_path).ensure_record()
+    DataDirectory(tmp_path).ensure_system_record()
     record = tmp_path / "system.json"
-    record.write_text(json.dumps(json.loads(record.read_text()) | {"version": DATA_FORMAT + 1}))
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"version": DATA_FORMAT_VERSION + 1}))
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
     before = contents(tmp_path)
     with pytest.raises(UnsupportedVersion):
@@ -74,7 +79,7 @@ def test_running_cluster_of_another_version_is_refused(
     monkeypatch.setattr(system, "is_listening", lambda _: True)
     monkeypatch.setattr(system, "join", lambda _: None)
     before = contents(tmp_path)
-    with pytest.raises(UnsupportedVersion, match=f"{named}.*{RELEASE}"):
+    with pytest.raises(UnsupportedVersion, match=f"{named}.*{RELEASE_VERSION}"):
         start(tmp_path)
     assert contents(tmp_path) == before
 
@@ -116,14 +121,17 @@ def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path):
     (tmp_path / "raylite.py").touch()
     program = "import pickle, sys; task, _ = pickle.load(sys.stdin.buffer); print(task('any', b''))"
     sent = cloudpickle.dumps(
-        (compatibility.version_checked_task(), compatibility.protocol_guarded_class(Registry))
+        (
+            compatibility.make_version_checked_task(),
+            compatibility.make_protocol_checking_actor_class(Registry),
+        )
     )
     printed = subprocess.check_output([sys.executable, "-c", program], input=sent, cwd=tmp_path, timeout=60)
     assert printed == b"('raylite 0.1.0', None)\n"
 
 
 def test_work_runs_only_on_a_node_of_the_same_version():
-    task, work = compatibility.version_checked_task(), pickle.dumps(partial(abs, -1))
+    task, work = compatibility.make_version_checked_task(), pickle.dumps(partial(abs, -1))
     assert task(compatibility.VERSION, work) == (compatibility.VERSION, 1)
     assert task("another", work) == (compatibility.VERSION, None)
 
@@ -133,41 +141,45 @@ def test_call_without_a_protocol_does_not_reach_the_service():
         async def create(self, name):
             self.append(name)
 
-    actor = compatibility.protocol_guarded_class(Service)(Service, compatibility.refusal_of_unversioned)
-    with pytest.raises(NotAllowed, match=f"{RELEASE} from raylite 0.1.0"):
+    actor = compatibility.make_protocol_checking_actor_class(Service)(Service, compatibility.old_client_error)
+    with pytest.raises(NotAllowed, match=f"{RELEASE_VERSION} from raylite 0.1.0"):
         asyncio.run(actor.create("old"))
-    asyncio.run(actor.create("new", protocol=PROTOCOL))
+    asyncio.run(actor.create("new", protocol=PROTOCOL_VERSION))
     assert actor.service == ["new"]
 
 
-SITES = [FollowerSite("follower:0", GOOD, "enam"), FollowerSite("follower:1", OTHER, "weur")]
+SITES = [FollowerLocation("follower:0", GOOD, "enam"), FollowerLocation("follower:1", OTHER, "weur")]
 
 
 def second_node_answers(monkeypatch, answer):
     ray = mock.Mock()
     ray.remote()().options().remote.side_effect = [GOOD, OTHER]
     ray.wait.return_value = [GOOD, OTHER], []
-    ray.get.side_effect = [(compatibility.VERSION, DirectoryContents(members=Members(()))), answer]
+    ray.get.side_effect = [
+        (compatibility.VERSION, DirectoryContents(first_registry_members=Members(()))),
+        answer,
+    ]
     monkeypatch.setattr(nodes, "ray", ray)
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(GOOD, "enam"), Node(OTHER, "weur")])
 
 
 @pytest.mark.parametrize("virtual", [(), ("enam",)])
 @pytest.mark.parametrize(
-    "answer", [("raylite 0.1.0", None), RayTaskError("run", "", unknown_format("/data", "version 9", "1"))]
+    "answer",
+    [("raylite 0.1.0", None), RayTaskError("run", "", unknown_format_error("/data", "version 9", "1"))],
 )
 def test_one_node_of_another_version_refuses_a_restart(tmp_path, monkeypatch, answer, virtual):
     second_node_answers(monkeypatch, answer)
     with pytest.raises(UnsupportedVersion, match=OTHER[:8]):
-        system.read_disks(DataDirectory(tmp_path), virtual)
+        system.read_data_directories(DataDirectory(tmp_path), virtual)
 
 
 def test_later_node_of_another_version_is_reported_and_gets_no_actors(monkeypatch):
     second_node_answers(monkeypatch, ("raylite 0.1.0", None))
     failed = {}
-    assert list(nodes.scan_disks(nodes.live_nodes(), "", failed)) == [GOOD]
+    assert list(nodes.scan_data_directories(nodes.live_nodes(), "", failed)) == [GOOD]
     assert "raylite 0.1.0" in failed[OTHER]
-    assert OTHER not in str(scheduling.options_for_held_nodes(sites=SITES))
+    assert OTHER not in str(scheduling.actor_placement_options(sites=SITES))
     second_node_answers(monkeypatch, (compatibility.VERSION, DirectoryContents()))
-    nodes.scan_disks(nodes.live_nodes(), "", {})
-    assert OTHER in str(scheduling.options_for_held_nodes(sites=SITES))
+    nodes.scan_data_directories(nodes.live_nodes(), "", {})
+    assert OTHER in str(scheduling.actor_placement_options(sites=SITES))

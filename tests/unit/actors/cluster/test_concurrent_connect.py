@@ -7,18 +7,18 @@ PROGRAM = """
 import os, sys, threading
 import msgspec
 from raylite.actors.cluster import nodes
-from raylite.policies.system import RegistryPlan
+from raylite.policies.system import RegistryStartArguments
 
-plan = msgspec.msgpack.encode(dict.fromkeys(RegistryPlan.__struct_fields__))
-nodes.ray_private.kv_get = lambda key: plan if key == nodes._PLAN else None
-nodes.compatibility.check_cluster = lambda version: None
+plan = msgspec.msgpack.encode(dict.fromkeys(RegistryStartArguments.__struct_fields__))
+nodes.ray_private.kv_get = lambda key: plan if key == nodes._REGISTRY_PLAN_KEY else None
+nodes.compatibility.check_cluster_version = lambda version: None
 sys.setswitchinterval(1e-6)
 
 def recall(barrier):
     barrier.wait()
     for _ in range(50):
         try:
-            nodes.load_plan()
+            nodes.load_registry_plan()
         except msgspec.ValidationError:  # the decoder has run, which is all that matters here
             pass
 

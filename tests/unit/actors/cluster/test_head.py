@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raylite.actors.cluster import handle_cache, head, ray_calls
-from raylite.actors.cluster.surroundings import ray_peers
+from raylite.actors.cluster.actor_environment import ray_peers
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
@@ -24,19 +24,19 @@ def outage(monkeypatch):
         state.probed.set()
         state.returned.wait()
 
-    monkeypatch.setattr(head, "watch", head.HeadNodeMonitor(probe, lambda: state.now))
+    monkeypatch.setattr(head, "head_monitor", head.HeadNodeMonitor(probe, lambda: state.now))
     yield state
     state.returned.set()
 
 
 def test_requests_fail_at_once_while_the_head_is_down(outage, monkeypatch):
-    monkeypatch.setattr(limits, "HEAD_SLOW_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "RAY_HEAD_SLOW_THRESHOLD_SECONDS", 0.0)
 
     async def main():
         blocked = [asyncio.create_task(head.run_head_request(outage.returned.wait)) for _ in range(3)]
         await asyncio.to_thread(outage.probed.wait, 60)
-        head.watch.start_probe()
-        outage.now += limits.HEAD_DOWN_SECONDS
+        head.head_monitor.start_probe()
+        outage.now += limits.RAY_HEAD_DOWN_THRESHOLD_SECONDS
         with pytest.raises(Unreachable, match="the head node has not responded for 10 s"):
             await head.run_head_request(pytest.fail, "the request was sent")
         (probe,) = outage.probes
@@ -53,8 +53,8 @@ def test_first_connection_gets_the_endpoint_from_the_routing_actor(outage, monke
 
     monkeypatch.setattr(handle_cache, "cache", {"routing": object(), "primary:known": object()})
     assert asyncio.run(ray_peers(call).endpoint("primary:shop")) == ("primary:shop", "endpoint")
-    head.watch.start_probe()
-    outage.now += limits.HEAD_SLOW_SECONDS
+    head.head_monitor.start_probe()
+    outage.now += limits.RAY_HEAD_SLOW_THRESHOLD_SECONDS
     assert asyncio.run(ray_peers(call).endpoint("primary:shop")) == ("routing", "endpoint_of", "primary:shop")
     assert asyncio.run(ray_peers(call).endpoint("primary:known")) == ("primary:known", "endpoint")
 
@@ -67,7 +67,7 @@ def test_late_reply_of_the_registry_does_not_wait_for_the_head(monkeypatch):
             reply.set_result("the reply")
             await asyncio.Event().wait()
 
-        monkeypatch.setattr(ray_calls, "_check_registry", check_that_needs_the_head)
+        monkeypatch.setattr(ray_calls, "_try_replace_hung_registry", check_that_needs_the_head)
         assert await asyncio.wait_for(ray_calls._await_registry_reply(None, reply), 30) == "the reply"
 
     monkeypatch.setattr(limits, "REGISTRY_WAIT_SECONDS", 0.0)

@@ -5,18 +5,22 @@ from __future__ import annotations
 import pytest
 
 from raylite.actors.cluster import job_environment
-from raylite.actors.cluster.job_environment import inherited_fields, overrides, system_environment
+from raylite.actors.cluster.job_environment import (
+    describe_inherited_env_fields,
+    runtime_env_for_system,
+    runtime_env_overrides,
+)
 
 FILES = {"working_dir": "gcs://job.zip", "py_modules": ["gcs://module.zip"]}
 CREDENTIALS = {"env_vars": {"AWS_SECRET_ACCESS_KEY": "secret"}}
 
 
 def test_files_are_dropped_and_credentials_kept():
-    assert system_environment(FILES | CREDENTIALS, lambda: False) == CREDENTIALS
+    assert runtime_env_for_system(FILES | CREDENTIALS, lambda: False) == CREDENTIALS
 
 
 def test_job_without_files_starts_no_worker_to_ask():
-    assert system_environment(CREDENTIALS, pytest.fail) == CREDENTIALS
+    assert runtime_env_for_system(CREDENTIALS, pytest.fail) == CREDENTIALS
 
 
 @pytest.mark.parametrize(
@@ -29,7 +33,7 @@ def test_job_without_files_starts_no_worker_to_ask():
     ],
 )
 def test_files_that_may_be_needed_are_kept(more, is_needed):
-    assert system_environment(FILES | more, lambda: is_needed) == FILES | more
+    assert runtime_env_for_system(FILES | more, lambda: is_needed) == FILES | more
 
 
 def test_file_that_a_variable_names_is_needed(tmp_path, monkeypatch):
@@ -42,13 +46,13 @@ def test_file_that_a_variable_names_is_needed(tmp_path, monkeypatch):
 
 
 def test_later_job_starts_actors_with_the_systems_environment():
-    changed = overrides(CREDENTIALS, FILES)
+    changed = runtime_env_overrides(CREDENTIALS, FILES)
     assert changed["env_vars"] == CREDENTIALS["env_vars"]
     assert changed["py_modules"] == [changed["working_dir"]] != [FILES["working_dir"]]
-    assert overrides(CREDENTIALS, changed) == {}  # an actor passes its own environment on
-    assert overrides(FILES, {}) == FILES
+    assert runtime_env_overrides(CREDENTIALS, changed) == {}  # an actor passes its own environment on
+    assert runtime_env_overrides(FILES, {}) == FILES
 
 
 def test_warning_names_no_value():
     environment = CREDENTIALS | {"pip": {"packages": ["x"]}, "_ray_commit": "1", "config": {"a": 1}}
-    assert inherited_fields(environment) == ["env_vars (AWS_SECRET_ACCESS_KEY)", "pip"]
+    assert describe_inherited_env_fields(environment) == ["env_vars (AWS_SECRET_ACCESS_KEY)", "pip"]

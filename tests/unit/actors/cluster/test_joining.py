@@ -74,10 +74,10 @@ def test_who_starts_a_system_whose_followers_run_elsewhere_takes_nothing_from_th
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whichever of the two restarted a follower first had its journal from then on."""
-    monkeypatch.setattr(limits, "DIRECTORY_LOCK_SECONDS", 0.1)
+    monkeypatch.setattr(limits, "DIRECTORY_LOCK_WAIT_SECONDS", 0.1)
     directory = DataDirectory(tmp_path)
     journal = Journal.open(
-        tmp_path / "followers" / "0", JournalOwner("follower:0", directory.ensure_record().system_id)
+        tmp_path / "followers" / "0", JournalOwner("follower:0", directory.ensure_system_record().system_id)
     )
     with pytest.raises(Unreachable, match="is running raylite in this data directory"):
         raylite.local(tmp_path)
@@ -93,8 +93,8 @@ def test_what_was_opened_in_a_system_that_was_left_says_so_at_once(tmp_path: Pat
 
 
 def test_a_forked_process_is_refused_at_once_and_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylite.router.client.process.process.joined_as", 1)
-    monkeypatch.setattr(system, "leave", pytest.fail)
+    monkeypatch.setattr("raylite.router.client.process.process.connected_pid", 1)
+    monkeypatch.setattr(system, "disconnect_from_ray", pytest.fail)
     with pytest.raises(NotAllowed, match="spawn"):
         raylite.connect("shop")
     raylite.shutdown()
@@ -105,7 +105,7 @@ def test_a_directory_that_takes_nothing_still_tells_whose_it_is(
 ) -> None:
     """Each look at the nodes wrote there, so that one full disk kept all followers from coming back."""
     directory = DataDirectory(tmp_path)
-    record = directory.ensure_record()
+    record = directory.ensure_system_record()
     directory.store_metadata(record, MEMBERS, 5)
 
     def full(_: int) -> None:
@@ -137,12 +137,12 @@ def test_a_disk_that_fails_or_says_nothing_stops_a_first_start_alone(
         return {"node-0": DirectoryContents()}
 
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node("node-0", "enam"), Node("node-1", "weur")])
-    monkeypatch.setattr(nodes, "scan_disks", holdings)
+    monkeypatch.setattr(nodes, "scan_data_directories", holdings)
     directory = DataDirectory(tmp_path)
     with pytest.raises(Unreachable, match=said):
-        system.read_disks(directory, ())
-    directory.store_metadata(directory.ensure_record(), MEMBERS, 5)
-    assert [one.id for one in system.read_disks(directory, ())[0]] == ["node-0"]
+        system.read_data_directories(directory, ())
+    directory.store_metadata(directory.ensure_system_record(), MEMBERS, 5)
+    assert [one.id for one in system.read_data_directories(directory, ())[0]] == ["node-0"]
 
 
 def test_what_is_left_of_a_start_that_was_killed_is_ended_by_the_next_one(
@@ -150,7 +150,7 @@ def test_what_is_left_of_a_start_that_was_killed_is_ended_by_the_next_one(
 ) -> None:
     """Its processes held the followers' directories, and nobody knew of them."""
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    temporary = tmp_path / f"{cluster.TEMP_PREFIX}killed"
+    temporary = tmp_path / f"{cluster.RAY_TEMP_DIR_PREFIX}killed"
     temporary.mkdir()
     waits = [sys.executable, "-c", "import sys; print(flush=True); sys.stdin.read()", str(temporary)]
     with (
@@ -184,7 +184,7 @@ def unreachable_head(tmp_path, monkeypatch):
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setattr(cluster, "start_head", _fail)
     monkeypatch.setattr(system, "start_ray", _fail)
-    temporary = str(tmp_path / f"{cluster.TEMP_PREFIX}head")
+    temporary = str(tmp_path / f"{cluster.RAY_TEMP_DIR_PREFIX}head")
     program = "import os, sys; os.fork() or print(os.getpid(), flush=True); sys.stdin.read()"
     command = [sys.executable, "-c", program, temporary]
     with subprocess.Popen(
@@ -201,7 +201,7 @@ def unreachable_head(tmp_path, monkeypatch):
         lambda path: raylite.init(data_dir=path),
         lambda path: cluster.up(path, "", "", 0.0, 0.0, wan=False),
         lambda path: cluster.recover(path, "", "", "", wan=False),
-        api.join_running,
+        api.join_running_system,
     ],
 )
 def test_record_of_live_processes_is_kept(tmp_path, unreachable_head, start):
@@ -222,7 +222,7 @@ def test_orphans_of_a_killed_head_are_stopped(tmp_path, unreachable_head):
 def test_down_stops_an_unreachable_cluster_and_reports_the_missing_upload(
     tmp_path, unreachable_head, monkeypatch
 ):
-    monkeypatch.setattr(cluster, "STOP_SECONDS", 2.0)  # the child ends only by SIGKILL
+    monkeypatch.setattr(cluster, "PROCESS_STOP_TIMEOUT_SECONDS", 2.0)  # the child ends only by SIGKILL
     recorded = system.read_cluster_file(tmp_path)
     with pytest.raises(
         raylite.Error, match=r"was stopped.*missing from cold storage.*still in the followers"

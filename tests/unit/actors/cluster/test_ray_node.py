@@ -76,7 +76,7 @@ def test_raylet_shows_an_address_that_drivers_can_join(monkeypatch, host, tls, s
 
     monkeypatch.setenv("RAY_USE_TLS", tls)
     monkeypatch.setattr(services, "start_ray_process", lambda command, _: command)
-    with ray_node.adjusted_commands():
+    with ray_node.patch_ray_process_commands():
         assert services.start_ray_process(command(host), ray_constants.PROCESS_TYPE_RAYLET) == command(shown)
 
 
@@ -101,7 +101,7 @@ def test_loopback_applies_only_while_the_embedded_node_starts(monkeypatch):
         ("localhost:6379", {"localhost:6379"}, "127.0.0.1:6379"),
         ("127.0.0.1:6379", {"127.0.0.1:6379", f"{OUTWARD}:6379"}, f"{OUTWARD}:6379"),
         ("127.0.0.1:6379", {f"{OUTWARD}:6379"}, f"{OUTWARD}:6379"),
-        (ray_node.joinable_address("127.0.0.1:6379"), set(), "127.0.0.1:6379"),
+        (ray_node.with_loopback_alias("127.0.0.1:6379"), set(), "127.0.0.1:6379"),
         ("192.0.2.11:6379", set(), "192.0.2.11:6379"),
     ],
 )
@@ -129,4 +129,4 @@ def test_raylet_need_not_wait_for_an_agent_with_fixed_ports(grpc_port, added):
         f"--metrics-agent-port={grpc_port}",
         "--dashboard_agent_command=a --listen-port=20002",
     ]
-    assert ray_node._without_port_wait(command) == command + added
+    assert ray_node._with_dashboard_agent_port(command) == command + added

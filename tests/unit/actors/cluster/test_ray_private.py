@@ -19,7 +19,7 @@ WITHOUT_PRIVATE_APIS = """
 import raylite
 from raylite.actors.cluster import ray_private
 
-del ray_private._module
+del ray_private._import_private_ray_module
 with raylite.local():
     print(raylite.connect("shop", create=True).prepare("SELECT 7 AS n").first("n"))
 """
@@ -39,7 +39,7 @@ def test_local_system_uses_no_private_api():
 
 def test_moved_module_is_reported_as_an_unsupported_version():
     with pytest.raises(UnsupportedVersion, match=r"raylite needs Ray's module ray\._private\.moved"):
-        ray_private._module("ray._private.moved")
+        ray_private._import_private_ray_module("ray._private.moved")
 
 
 def test_ray_version_has_an_upper_bound():

@@ -9,7 +9,11 @@ import msgspec
 import pytest
 from tests.unit.cold_world import Log, new_run
 
-from raylite.actors.cluster.recovery import begin, take_over_cold_storage, unlisted_databases
+from raylite.actors.cluster.recovery import (
+    begin_system_recovery,
+    databases_missing_from_catalogue,
+    take_over_cold_storage,
+)
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
@@ -18,10 +22,10 @@ from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import RECORD_VERSION, SystemRecord
+from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
 
 REGISTRY = "c01dc01d"
-OLD = SystemRecord(RECORD_VERSION, "old", REGISTRY, "secret")
+OLD = SystemRecord(SYSTEM_RECORD_VERSION, "old", REGISTRY, "secret")
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 
 
@@ -30,12 +34,12 @@ def cold(tmp_path: Path) -> str:
     """The address of a store that has some of system `old`'s catalogue."""
     address = str(tmp_path / "cold")
     store = open_store(address)
-    marker.claim(store, OwnerMarker(OLD.system_id, REGISTRY))
+    marker.claim_store(store, OwnerMarker(OLD.system_id, REGISTRY))
     archive = Archive(store, REGISTRY)
-    archive.bootstrap(new_run())
+    archive.upload_empty_snapshot(new_run())
     with Log(tmp_path / "log") as log:
         log.begin()
-        archive.upload(log.start, log.chunks())
+        archive.upload_segment(log.start, log.chunks())
     return address
 
 
@@ -59,24 +63,26 @@ def old_directory(path: Path) -> DataDirectory:
 
 def test_another_system_comes_after_that_of_the_store_and_is_decided_once(tmp_path: Path, cold: str) -> None:
     data = directory(tmp_path / "data")
-    record = begin(data, cold, ())
+    record = begin_system_recovery(data, cold, ())
     assert (record.predecessor, record.registry_id) == (OLD.system_id, REGISTRY)
     assert record.system_id != OLD.system_id
     assert record.rebuilt is not None
-    assert data.cold() == cold
-    assert begin(data, cold, ()) == record
+    assert data.read_cold_storage_address() == cold
+    assert begin_system_recovery(data, cold, ()) == record
     other = directory(tmp_path / "other")
-    assert begin(other, cold, (data.read_contents(),)) == record, "begun from another node"
-    assert data.ensure_record() == record, "any later start goes on with it"
+    assert begin_system_recovery(other, cold, (data.read_contents(),)) == record, "begun from another node"
+    assert data.ensure_system_record() == record, "any later start goes on with it"
     take_over_cold_storage(record, cold)
     take_over_cold_storage(record, cold)
-    assert begin(data, cold, ()) == record
-    assert unlisted_databases(cold, [REGISTRY]) == []
-    assert unlisted_databases(cold, []) == [REGISTRY]
+    assert begin_system_recovery(data, cold, ()) == record
+    assert databases_missing_from_catalogue(cold, [REGISTRY]) == []
+    assert databases_missing_from_catalogue(cold, []) == [REGISTRY]
 
 
 def test_of_two_that_begin_at_once_one_gets_the_store(tmp_path: Path, cold: str) -> None:
-    first, second = (begin(directory(tmp_path / name), cold, ()) for name in ("first", "second"))
+    first, second = (
+        begin_system_recovery(directory(tmp_path / name), cold, ()) for name in ("first", "second")
+    )
     take_over_cold_storage(second, cold)
     with pytest.raises(ForeignDirectory, match=second.system_id):
         take_over_cold_storage(first, cold)
@@ -89,12 +95,12 @@ def test_where_anything_of_a_system_is_left_it_is_refused_and_nothing_changes(
     before = sorted(Path(cold).rglob("*"))
     for here, elsewhere in ((data, [node.read_contents()]), (node, [])):
         with pytest.raises(NotAllowed, match=r"system old \(follower journals found: 2\)") as refused:
-            begin(here, cold, elsewhere)
+            begin_system_recovery(here, cold, elsewhere)
         assert "--discard-followers old" in str(refused.value)
     bare = directory(tmp_path / "bare")
     bare.store_metadata(OLD, None, 0)
     with pytest.raises(NotAllowed):
-        begin(bare, cold, ())
+        begin_system_recovery(bare, cold, ())
     assert data.read_contents() == DirectoryContents()
     assert sorted(Path(cold).rglob("*")) == before
 
@@ -103,29 +109,29 @@ def test_without_a_catalogue_there_is_nothing_to_rebuild(tmp_path: Path) -> None
     data, address = directory(tmp_path / "data"), str(tmp_path / "store")
     store = open_store(address)
     with pytest.raises(Unreachable, match="marker file that identifies raylite's cold storage was not found"):
-        begin(data, address, ())
-    marker.claim(store, OwnerMarker("old"))
+        begin_system_recovery(data, address, ())
+    marker.claim_store(store, OwnerMarker("old"))
     with pytest.raises(Corrupt, match="does not say where the catalogue of databases is stored"):
-        begin(data, address, ())
-    (tmp_path / "store" / marker.NAME).unlink()
-    marker.claim(open_store(address), OwnerMarker("old", REGISTRY))
+        begin_system_recovery(data, address, ())
+    (tmp_path / "store" / marker.FIRST_MARKER_NAME).unlink()
+    marker.claim_store(open_store(address), OwnerMarker("old", REGISTRY))
     with pytest.raises(Corrupt, match="catalogue of databases is missing, because it was never uploaded"):
-        begin(data, address, ())
+        begin_system_recovery(data, address, ())
     assert data.read_contents() == DirectoryContents()
 
 
 def test_what_is_moved_aside_is_that_system_s_and_is_all_there_still(tmp_path: Path, cold: str) -> None:
     node = old_directory(tmp_path / "node")
     node.move_system_aside("another")
-    assert node.read_contents().record == OLD
+    assert node.read_contents().system_record == OLD
     node.move_system_aside(OLD.system_id)
     assert node.read_contents() == DirectoryContents()
     (aside,) = node.path.glob("aside-old-*")
     assert (aside / "followers" / "4" / "journal").read_text() == "what was acknowledged"
-    assert DataDirectory(aside).read_contents().record == OLD
-    record = begin(node, cold, ())
+    assert DataDirectory(aside).read_contents().system_record == OLD
+    record = begin_system_recovery(node, cold, ())
     node.move_system_aside(OLD.system_id)
-    assert node.read_contents().record == record, "what was begun stays"
+    assert node.read_contents().system_record == record, "what was begun stays"
 
 
 class Cut(Exception):
@@ -137,8 +143,8 @@ class CutDirectory(DataDirectory):
 
     left = 0
 
-    def _sync(self) -> None:
-        super()._sync()
+    def _fsync_directory(self) -> None:
+        super()._fsync_directory()
         self.left -= 1
         if not self.left:
             raise Cut
@@ -155,8 +161,8 @@ def test_moving_aside_that_is_cut_anywhere_is_done_by_the_next_attempt(tmp_path:
         node = DataDirectory(path)
         if at < 5:
             with pytest.raises(NotAllowed):
-                begin(node, cold, ())
+                begin_system_recovery(node, cold, ())
         node.move_system_aside(OLD.system_id)
-        begin(node, cold, ())
+        begin_system_recovery(node, cold, ())
         moved = {os.path.basename(one) for aside in path.glob("aside-*") for one in aside.iterdir()}
         assert moved == {"databases", "followers", "followers.json", "registry.json", "system.json"}

@@ -63,7 +63,7 @@ def test_it_is_given_up_in_the_end(mark: Path) -> None:
 
 
 def test_of_many_actors_that_begin_at_once_one_asks(mark: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ray_actors, "SPARE_PROCESS_SECONDS", 0.1)
+    monkeypatch.setattr(ray_actors, "SPARE_WORKER_REQUEST_INTERVAL_SECONDS", 0.1)
     tasks = Tasks()
 
     async def main() -> None:

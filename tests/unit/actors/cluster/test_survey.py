@@ -11,23 +11,23 @@ from hypothesis import strategies as st
 
 from raylite.actors.cluster import nodes, ray_actors
 from raylite.actors.cluster.survey import (
-    choose_sites,
+    choose_follower_sites,
     duplicate_journal_errors,
-    exclude_foreign_disks,
+    exclude_disks_of_other_systems,
     next_follower_number,
-    run_survey,
+    scan_disks_and_start_followers,
 )
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import FOLLOWERS
-from raylite.policies.placement.storage_nodes import SurveyScope
+from raylite.policies.placement.storage_nodes import JournalScanScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
-    RECORD_VERSION,
-    FollowerSite,
+    SYSTEM_RECORD_VERSION,
+    FollowerLocation,
     Node,
-    RegistryPlan,
+    RegistryStartArguments,
     Settings,
     SystemRecord,
     follower_number,
@@ -50,13 +50,13 @@ def _journal(number: int, disk: str) -> JournalDirectory:
     return JournalDirectory(number, "system", f"{disk}/followers/{number}", disk)
 
 
-def _homes(sites: Sequence[FollowerSite]) -> dict[int, str]:
+def _homes(sites: Sequence[FollowerLocation]) -> dict[int, str]:
     return {follower_number(site.follower): site.node for site in sites}
 
 
 def test_a_new_system_takes_five_nodes_in_all_regions() -> None:
     nodes = _nodes("enam", "enam", "enam", "enam", "weur", "weur", "apac")
-    sites = choose_sites(nodes, _held(nodes, *[()] * 7), (), ())
+    sites = choose_follower_sites(nodes, _held(nodes, *[()] * 7), (), ())
     assert sorted(_homes(sites)) == list(range(5))
     assert len({site.node for site in sites}) == FOLLOWERS
     assert Counter(site.region for site in sites) == {"enam": 2, "weur": 2, "apac": 1}
@@ -65,14 +65,14 @@ def test_a_new_system_takes_five_nodes_in_all_regions() -> None:
 
 def test_fewer_nodes_than_five_share_five_followers_evenly() -> None:
     nodes = _nodes("enam", "weur", "apac")
-    sites = choose_sites(nodes, _held(nodes, (), (), ()), (), ())
+    sites = choose_follower_sites(nodes, _held(nodes, (), (), ()), (), ())
     assert sorted(Counter(site.node for site in sites).values()) == [1, 2, 2]
 
 
 def test_after_a_restart_each_follower_is_where_its_journal_is() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam", "weur")
     held = _held(nodes, [3], [0], [4], [2], [1])
-    assert _homes(choose_sites(nodes, held, (), ())) == {
+    assert _homes(choose_follower_sites(nodes, held, (), ())) == {
         3: "node-0", 0: "node-1", 4: "node-2", 2: "node-3", 1: "node-4",
     }  # fmt: skip
 
@@ -80,26 +80,26 @@ def test_after_a_restart_each_follower_is_where_its_journal_is() -> None:
 def test_a_journal_that_is_on_no_disk_is_not_made_up_elsewhere() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [1], [2], [4])
-    assert set(_homes(choose_sites(nodes, held, (), ()))) == {0, 1, 2, 4}
+    assert set(_homes(choose_follower_sites(nodes, held, (), ()))) == {0, 1, 2, 4}
 
 
 def test_a_node_with_an_empty_disk_gets_a_follower_with_a_number_of_its_own() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam", "weur")
     held = _held(nodes, [0], [1], [2], [3], [])
     members = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
-    held["node-0"] = DirectoryContents(members=members, journals=held["node-0"].journals)
-    assert _homes(choose_sites(nodes, held, (), ()))[5] == "node-4"
+    held["node-0"] = DirectoryContents(first_registry_members=members, journals=held["node-0"].journals)
+    assert _homes(choose_follower_sites(nodes, held, (), ()))[5] == "node-4"
 
 
 def test_a_number_is_never_used_again() -> None:
     members = Members(tuple(Member(f"follower:{number}", "x") for number in range(7)))
     assert next_follower_number({}, ()) == 0
-    assert next_follower_number({"a": DirectoryContents(next_follower=9)}, ()) == 9
-    assert next_follower_number({"a": DirectoryContents(members=members)}, ()) == 7
+    assert next_follower_number({"a": DirectoryContents(next_follower_number=9)}, ()) == 9
+    assert next_follower_number({"a": DirectoryContents(first_registry_members=members)}, ()) == 7
     assert next_follower_number({"a": DirectoryContents(journals=(_journal(11, "a"),))}, ()) == 12
     assert (
         next_follower_number(
-            {"a": DirectoryContents(next_follower=9)}, [FollowerSite("follower:20", "b", "enam")]
+            {"a": DirectoryContents(next_follower_number=9)}, [FollowerLocation("follower:20", "b", "enam")]
         )
         == 21
     )
@@ -108,7 +108,7 @@ def test_a_number_is_never_used_again() -> None:
 def test_spare_followers_make_up_for_those_that_are_gone() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [1], [2], [4])
-    spared = choose_sites(nodes, held, (), (), spare=True)
+    spared = choose_follower_sites(nodes, held, (), (), spare=True)
     assert len(spared) == FOLLOWERS
     assert 5 in _homes(spared)
 
@@ -116,27 +116,27 @@ def test_spare_followers_make_up_for_those_that_are_gone() -> None:
 def test_a_journal_on_two_disks_is_refused() -> None:
     nodes = _nodes("enam", "weur")
     with pytest.raises(Corrupt, match=r"node-0/followers/1 .*node-1/followers/1"):
-        choose_sites(nodes, _held(nodes, [0, 1], [1, 2]), (), ())
+        choose_follower_sites(nodes, _held(nodes, [0, 1], [1, 2]), (), ())
 
 
 def test_a_node_that_joins_with_a_copy_of_a_follower_that_runs_holds_up_nobody() -> None:
     nodes = _nodes("enam", "weur")
     held = _held(nodes, [0, 1], [1, 2])
-    sites = choose_sites(nodes, held, [FollowerSite("follower:1", "node-0", "enam")], ())
+    sites = choose_follower_sites(nodes, held, [FollowerLocation("follower:1", "node-0", "enam")], ())
     assert _homes(sites) | {0: "node-0", 1: "node-0", 2: "node-1"} == _homes(sites)
     assert [one.where for one in duplicate_journal_errors(held)] == ["follower:1"]
 
 
 def test_a_node_with_another_systems_files_is_left_out_and_named() -> None:
     ours, theirs = (
-        SystemRecord(RECORD_VERSION, system, "registry", "secret") for system in ("system", "other")
+        SystemRecord(SYSTEM_RECORD_VERSION, system, "registry", "secret") for system in ("system", "other")
     )
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [], [1], [])
-    held["node-1"] = DirectoryContents(record=theirs)
+    held["node-1"] = DirectoryContents(system_record=theirs)
     held["node-2"] = DirectoryContents(journals=(JournalDirectory(7, "third", "path", "inode"),))
-    held["node-3"] = DirectoryContents(record=ours)
-    usable, problems = exclude_foreign_disks(held, ours)
+    held["node-3"] = DirectoryContents(system_record=ours)
+    usable, problems = exclude_disks_of_other_systems(held, ours)
     assert set(usable) == {"node-0", "node-3"}
     assert [("(other)" in one, "(third)" in one) for one in problems] == [(True, False), (False, True)]
 
@@ -145,19 +145,19 @@ def test_nodes_of_one_machine_may_share_a_directory() -> None:
     nodes = _nodes("enam", "weur", "apac")
     same = tuple(_journal(number, "one disk") for number in range(6))
     held = {node.id: DirectoryContents(journals=same) for node in nodes}
-    assert Counter(_homes(choose_sites(nodes, held, (), ())).values()) == {
+    assert Counter(_homes(choose_follower_sites(nodes, held, (), ())).values()) == {
         "node-0": 2,
         "node-1": 2,
         "node-2": 2,
     }
-    running = [FollowerSite(f"follower:{number}", "node-2", "apac") for number in range(6)]
-    homes = _homes(choose_sites(nodes, held, running, ()))
+    running = [FollowerLocation(f"follower:{number}", "node-2", "apac") for number in range(6)]
+    homes = _homes(choose_follower_sites(nodes, held, running, ()))
     assert {homes[number] for number in range(6)} == {"node-2"}
 
 
 def test_virtual_regions_share_the_node_in_turn() -> None:
     nodes = _nodes("enam")
-    sites = choose_sites(nodes, _held(nodes, [0, 2]), (), ("enam", "weur", "apac"), spare=True)
+    sites = choose_follower_sites(nodes, _held(nodes, [0, 2]), (), ("enam", "weur", "apac"), spare=True)
     regions = {follower_number(site.follower): site.region for site in sites}
     assert regions == {0: "enam", 2: "apac", 3: "enam", 4: "weur", 5: "apac"}
 
@@ -172,11 +172,12 @@ def test_any_nodes_that_come_back_bring_exactly_their_followers(
     nodes = [Node(f"life-2-{disk}", "enam") for disk in sorted(alive)]
     held = {
         f"life-2-{disk}": DirectoryContents(
-            next_follower=10, journals=tuple(_journal(n, str(disk)) for n, d in disks.items() if d == disk)
+            next_follower_number=10,
+            journals=tuple(_journal(n, str(disk)) for n, d in disks.items() if d == disk),
         )
         for disk in alive
     }
-    homes = _homes(choose_sites(nodes, held, (), (), spare=spare))
+    homes = _homes(choose_follower_sites(nodes, held, (), (), spare=spare))
     assert {n: home for n, home in homes.items() if n < 10} == {
         n: f"life-2-{disk}" for n, disk in disks.items() if disk in alive
     }
@@ -191,7 +192,7 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
     """It was told of those of now. Other disks have the first ones, and no follower was started anywhere any more."""
     first, later = (Members((Member("follower:0", one),)) for one in ("first", "later"))
     settings = Settings("system", "data", b"key", Regions({}), False, ())
-    record = SystemRecord(RECORD_VERSION, "system", "registry", "secret")
+    record = SystemRecord(SYSTEM_RECORD_VERSION, "system", "registry", "secret")
     there, kept = _nodes("enam", "weur"), list[object]()
     held = {
         there[0].id: DirectoryContents(record, first, 5, (_journal(0, "node-0"),)),
@@ -204,7 +205,7 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
         kept.append(members)
         return stored.pop(0)
 
-    def remember(plan: RegistryPlan) -> None:
+    def remember(plan: RegistryStartArguments) -> None:
         kept.append(plan.members)
 
     def holdings(*_: object) -> dict[str, DirectoryContents]:
@@ -213,17 +214,19 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
     def nothing(*_: object) -> None:
         """There is no actor yet."""
 
-    monkeypatch.setattr(nodes, "load_plan", lambda: RegistryPlan(record, later, (), settings))
-    scope = SurveyScope(new=("node-0", "node-1"))
+    monkeypatch.setattr(
+        nodes, "load_registry_plan", lambda: RegistryStartArguments(record, later, (), settings)
+    )
+    scope = JournalScanScope(new_node_ids=("node-0", "node-1"))
     monkeypatch.setattr(nodes, "live_nodes", lambda: there)
-    monkeypatch.setattr(nodes, "scan_disks", holdings)
-    monkeypatch.setattr(nodes, "store_metadata", keep)
-    monkeypatch.setattr(nodes, "store_plan", remember)
-    monkeypatch.setattr(ray_actors, "find", nothing)
-    sites = run_survey((), settings, nothing, spare=False, scope=scope).sites
+    monkeypatch.setattr(nodes, "scan_data_directories", holdings)
+    monkeypatch.setattr(nodes, "store_system_metadata", keep)
+    monkeypatch.setattr(nodes, "store_registry_plan", remember)
+    monkeypatch.setattr(ray_actors, "find_actor_handle", nothing)
+    sites = scan_disks_and_start_followers((), settings, nothing, spare=False, scope=scope).follower_sites
     assert kept == [first, later]
     assert len(sites) == 2
-    without = run_survey((), settings, nothing, spare=False, scope=scope).sites
+    without = scan_disks_and_start_followers((), settings, nothing, spare=False, scope=scope).follower_sites
     assert [one.follower for one in without] == ["follower:0"], "nobody could note the number of a new one"
 
 
@@ -232,26 +235,31 @@ def test_a_registry_that_ray_starts_anew_knows_who_has_come_since_its_first_star
 ) -> None:
     """Ray gives it what the first process got. A member whose node was away could not be replaced any more."""
     settings = Settings("system", "data", b"key", Regions({}), False, ())
-    record = SystemRecord(RECORD_VERSION, "system", "registry", "secret")
+    record = SystemRecord(SYSTEM_RECORD_VERSION, "system", "registry", "secret")
     there = _nodes("enam")
     held = {there[0].id: DirectoryContents(record, None, 6, (_journal(0, "node-0"),))}
-    first, late = FollowerSite("follower:0", "node-0", "enam"), FollowerSite("follower:5", "lost", "weur")
-    kept: list[RegistryPlan] = []
+    first, late = (
+        FollowerLocation("follower:0", "node-0", "enam"),
+        FollowerLocation("follower:5", "lost", "weur"),
+    )
+    kept: list[RegistryStartArguments] = []
 
     def holdings(*_: object) -> dict[str, DirectoryContents]:
         return held
 
     monkeypatch.setattr(
-        nodes, "load_plan", lambda: RegistryPlan(record, Members(()), (first, late), settings)
+        nodes,
+        "load_registry_plan",
+        lambda: RegistryStartArguments(record, Members(()), (first, late), settings),
     )
     monkeypatch.setattr(nodes, "live_nodes", lambda: there)
-    monkeypatch.setattr(nodes, "scan_disks", holdings)
-    monkeypatch.setattr(nodes, "store_metadata", lambda *_: 1)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
-    monkeypatch.setattr(nodes, "store_plan", kept.append)
-    monkeypatch.setattr(ray_actors, "find", lambda _: None)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
-    found = run_survey((first,), settings, lambda _: None, spare=False).sites
+    monkeypatch.setattr(nodes, "scan_data_directories", holdings)
+    monkeypatch.setattr(nodes, "store_system_metadata", lambda *_: 1)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
+    monkeypatch.setattr(nodes, "store_registry_plan", kept.append)
+    monkeypatch.setattr(ray_actors, "find_actor_handle", lambda _: None)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
+    found = scan_disks_and_start_followers((first,), settings, lambda _: None, spare=False).follower_sites
     assert late in found
-    found = run_survey((first,), settings, lambda _: None, spare=True).sites
+    found = scan_disks_and_start_followers((first,), settings, lambda _: None, spare=True).follower_sites
     assert late in found
     assert kept[-1].sites == found
 
@@ -261,10 +269,10 @@ def test_a_follower_that_is_still_starting_is_not_given_a_second_one_beside_it()
     nodes = _nodes("enam", "enam", "weur", "weur", "apac", "enam", "weur")
     held = _held(nodes, [0], [1], [2], [3], [4], [], [])
     known = [
-        FollowerSite(f"follower:{number}", f"node-{number}", nodes[number].region) for number in range(6)
+        FollowerLocation(f"follower:{number}", f"node-{number}", nodes[number].region) for number in range(6)
     ]
-    sites = choose_sites(nodes, held, known, ())
+    sites = choose_follower_sites(nodes, held, known, ())
     assert _homes(sites) == {number: f"node-{number}" for number in range(6)}
     left = [one for one in nodes if one.id != "node-5"]
     del held["node-5"]
-    assert 5 not in _homes(choose_sites(left, held, known, ()))
+    assert 5 not in _homes(choose_follower_sites(left, held, known, ()))

@@ -15,21 +15,21 @@ from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Unreachable
-from raylite.policies.limits import SPARE_FOLLOWER_SECONDS
+from raylite.policies.limits import EXTRA_FOLLOWER_START_DELAY_SECONDS
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
-    RECORD_VERSION,
-    STORAGE_LABEL,
+    STORAGE_NODE_LABEL,
+    SYSTEM_RECORD_VERSION,
     Node,
-    RegistryPlan,
+    RegistryStartArguments,
     Settings,
     SystemRecord,
     follower_number,
 )
 
 SETTINGS = Settings("system", "data", b"key", Regions())
-RECORD = SystemRecord(RECORD_VERSION, "system", "registry", "secret")
+RECORD = SystemRecord(SYSTEM_RECORD_VERSION, "system", "registry", "secret")
 FIRST_MEMBERS = Members((Member("follower:0", "first"),))
 HEAD = Node("head", "enam", head=True)
 
@@ -45,24 +45,26 @@ class Cluster:
         self.alive = {one.id: one for one in alive}
         self.journals, self.broken, self.tasks, self.now = journals or {}, {*broken}, Counter(), 1.0
         monkeypatch.setattr(nodes, "live_nodes", lambda: [*self.alive.values()])
-        monkeypatch.setattr(nodes, "scan_disks", self._holdings)
+        monkeypatch.setattr(nodes, "scan_data_directories", self._holdings)
         self.metadata = {}
-        monkeypatch.setattr(nodes, "store_metadata", self._keep)
-        monkeypatch.setattr(nodes, "store_metadata_in_followers", self._store)
-        monkeypatch.setattr(nodes, "load_plan", lambda: self.plan)
-        monkeypatch.setattr(nodes, "store_plan", lambda plan: setattr(self, "plan", plan))
+        monkeypatch.setattr(nodes, "store_system_metadata", self._keep)
+        monkeypatch.setattr(nodes, "store_metadata_through_followers", self._store)
+        monkeypatch.setattr(nodes, "load_registry_plan", lambda: self.plan)
+        monkeypatch.setattr(nodes, "store_registry_plan", lambda plan: setattr(self, "plan", plan))
         monkeypatch.setattr(nodes, "incompatible_nodes", list)
         self.running = {}  # a follower's handle is its node
-        monkeypatch.setattr(ray_actors, "find", self.running.get)
+        monkeypatch.setattr(ray_actors, "find_actor_handle", self.running.get)
         monkeypatch.setattr(ray_actors, "kill", lambda _: None)
-        monkeypatch.setattr(nodes, "node_of", str)
+        monkeypatch.setattr(nodes, "node_id_of_actor", str)
         self.failed = {}
-        there, found = survey.scan_at_start("data", self.failed)
-        self.first, goal = survey.sites_at_start(
+        there, found = survey.scan_disks_at_startup("data", self.failed)
+        self.first, goal = survey.choose_follower_sites_at_startup(
             there, found, (), spare=not journals, take_autoscaled=take_autoscaled
         )
         following = survey.next_follower_number(found, self.first)
-        self.plan = RegistryPlan(RECORD, FIRST_MEMBERS, self.first, SETTINGS, goal, FIRST_MEMBERS, following)
+        self.plan = RegistryStartArguments(
+            RECORD, FIRST_MEMBERS, self.first, SETTINGS, goal, FIRST_MEMBERS, following
+        )
         self._store([site.node for site in self.first], "data", RECORD, FIRST_MEMBERS, following)
         for site in self.first:
             self._start(site)
@@ -100,8 +102,8 @@ class Cluster:
     async def start_followers(self, sites):
         pass
 
-    async def survey(self, sites, *, spare, scope):
-        return survey.run_survey(sites, SETTINGS, self._start, spare=spare, scope=scope)
+    async def scan_disks_and_start_followers(self, sites, *, spare, scope):
+        return survey.scan_disks_and_start_followers(sites, SETTINGS, self._start, spare=spare, scope=scope)
 
     def wait(self, seconds=0.0):
         async def run():
@@ -127,12 +129,12 @@ class Cluster:
 
     @property
     def followers(self):
-        return Counter(site.node for site in asyncio.run(self.surveyor.available_sites()))
+        return Counter(site.node for site in asyncio.run(self.surveyor.available_follower_sites()))
 
 
 def choices(**options):
-    found = scheduling.options_for_held_nodes(**options)
-    selectors = [one["label_selector"][nodes.NODE_LABEL] for one in (found, *found["fallback_strategy"])]
+    found = scheduling.actor_placement_options(**options)
+    selectors = [one["label_selector"][nodes.NODE_ID_LABEL] for one in (found, *found["fallback_strategy"])]
     return [set(re.fullmatch(r"in\((.+)\)", one)[1].split(",")) for one in selectors]
 
 
@@ -141,27 +143,27 @@ def test_worker_that_came_for_a_task_is_scanned_once_and_gets_nothing(monkeypatc
     cluster.add("task")
     cluster.add("later")
     cluster.lose("later")
-    cluster.wait(10 * SPARE_FOLLOWER_SECONDS)
+    cluster.wait(10 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert (cluster.followers, cluster.tasks["task"]) == ({"head": 5}, 1)
     assert set.union(*choices(node="task", avoid="head", strictly=True)) == {"head"}
-    assert [one.id for one in asyncio.run(cluster.surveyor.serving_nodes())] == ["head"]
+    assert [one.id for one in asyncio.run(cluster.surveyor.nodes_for_actors())] == ["head"]
     assert [one.id for one in scheduling.storage_nodes()] == ["head"]
 
 
 def test_worker_without_raylite_is_no_problem_and_is_soon_left_alone(monkeypatch):
     cluster = Cluster(monkeypatch, [HEAD, Node("gpu", "enam", gpu=True)], broken={"gpu"})
-    cluster.wait(60 * SPARE_FOLLOWER_SECONDS)
+    cluster.wait(60 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert (cluster.failed, cluster.surveyor.problems) == ({}, ())
     assert cluster.tasks["gpu"] < 9
 
 
 def test_labelled_node_is_taken_once_its_disk_works(monkeypatch):
     cluster = Cluster(monkeypatch, [HEAD], broken={"new"})
-    cluster.add("new", storage=True)
-    cluster.wait(10 * SPARE_FOLLOWER_SECONDS)
+    cluster.add("new", storage_label=True)
+    cluster.wait(10 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert "no raylite here" in cluster.surveyor.problems[0]
     cluster.broken.clear()
-    cluster.wait(SPARE_FOLLOWER_SECONDS)
+    cluster.wait(EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert (cluster.followers, cluster.surveyor.problems) == ({"head": 5, "new": 1}, ())
 
 
@@ -169,7 +171,7 @@ def test_start_by_a_program_leaves_autoscaled_workers_until_a_rebalance(monkeypa
     with pytest.warns(RuntimeWarning, match="raylite rebalance"):
         cluster = Cluster(monkeypatch, [HEAD, *workers(6, autoscaled=True)], take_autoscaled=False)
     assert cluster.followers == {"head": 5}
-    assert len(asyncio.run(cluster.surveyor.take_nodes())) == 4
+    assert len(asyncio.run(cluster.surveyor.expand_to_more_nodes())) == 4
     assert (len(cluster.followers), cluster.plan.goal.count) == (5, 5)
 
 
@@ -183,7 +185,7 @@ def test_lost_node_is_replaced_at_once_by_one_that_works(monkeypatch):
 def test_replacement_that_comes_late_is_taken_and_the_next_node_is_not(monkeypatch):
     cluster = Cluster(monkeypatch, workers(3))
     cluster.lose("w0")
-    cluster.wait(2 * SPARE_FOLLOWER_SECONDS)
+    cluster.wait(2 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert cluster.followers.total() == 5
     cluster.restart_registry()
     assert cluster.followers.total() == 5
@@ -193,19 +195,19 @@ def test_replacement_that_comes_late_is_taken_and_the_next_node_is_not(monkeypat
 
 
 def test_loss_of_all_labelled_nodes_does_not_open_the_others(monkeypatch):
-    cluster = Cluster(monkeypatch, [HEAD, *workers(2, storage=True)])
+    cluster = Cluster(monkeypatch, [HEAD, *workers(2, storage_label=True)])
     cluster.lose("w0", "w1")
-    cluster.wait(2 * SPARE_FOLLOWER_SECONDS)
+    cluster.wait(2 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert not cluster.followers
-    with pytest.raises(Unreachable, match=STORAGE_LABEL):
+    with pytest.raises(Unreachable, match=STORAGE_NODE_LABEL):
         choices()
 
 
 def test_journal_keeps_its_follower_whatever_the_labels(monkeypatch):
-    old = [Node("a", "enam", storage=False), Node("b", "enam", spot=True), Node("c", "enam", gpu=True)]
+    old = [Node("a", "enam", storage_label=False), Node("b", "enam", spot=True), Node("c", "enam", gpu=True)]
     cluster = Cluster(monkeypatch, [HEAD, *old], journals={"head": {0, 1}, "a": {2}, "b": {3}, "c": {4}})
     cluster.journals["d"] = {5}
-    cluster.add("d", storage=False)
+    cluster.add("d", storage_label=False)
     assert cluster.followers == {"head": 2, "a": 1, "b": 1, "c": 1, "d": 1}
     assert set.union(*choices()) == {"head"}
 
@@ -215,17 +217,17 @@ def test_draining_node_is_made_up_for_at_once_and_runs_no_task(monkeypatch):
     tasks = cluster.tasks["w0"]
     cluster.drain("w0")
     assert (cluster.followers, cluster.tasks["w0"]) == ({"head": 2, "w1": 3}, tasks)
-    assert cluster.surveyor.draining == {"w0"}
-    assert "w0" in {site.node for site in asyncio.run(cluster.surveyor.sites_on_live_nodes())}
+    assert cluster.surveyor.draining_node_ids == {"w0"}
+    assert "w0" in {site.node for site in asyncio.run(cluster.surveyor.follower_sites_on_live_nodes())}
     assert choices(node="w0") == [{"w1"}, {"w1"}, {"w1", "head"}]
 
 
 def test_only_node_keeps_working_while_it_drains(monkeypatch):
     cluster = Cluster(monkeypatch, [HEAD])
     cluster.drain("head")
-    assert (cluster.followers, cluster.surveyor.draining) == ({"head": 5}, set())
+    assert (cluster.followers, cluster.surveyor.draining_node_ids) == ({"head": 5}, set())
     cluster.add("new")
-    assert (cluster.followers, cluster.surveyor.draining) == ({"new": 5}, {"head"})
+    assert (cluster.followers, cluster.surveyor.draining_node_ids) == ({"new": 5}, {"head"})
 
 
 def test_node_that_replaces_all_others_gets_their_metadata(monkeypatch):
@@ -255,24 +257,26 @@ def test_journal_of_a_draining_node_is_found_after_a_quick_restart(monkeypatch):
     cluster.journals["again"] = cluster.journals["w0"]
     cluster.add("again")
     cluster.lose("w0")
-    cluster.wait(SPARE_FOLLOWER_SECONDS)
+    cluster.wait(EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert cluster.followers["again"] == 1
 
 
 def test_substitute_and_named_region_take_a_node(monkeypatch):
     cluster = Cluster(monkeypatch, workers(7))
     members = [site.follower for site in cluster.first]
-    calls = mock.Mock(responding=mock.AsyncMock(side_effect=[[], ["follower:5"], ["follower:5"]]))
+    calls = mock.Mock(
+        find_responsive_followers=mock.AsyncMock(side_effect=[[], ["follower:5"], ["follower:5"]])
+    )
     bootstrapper = LogBootstrapper(calls, cluster.surveyor, Regions())
     for _ in range(2):
         assert (
-            asyncio.run(bootstrapper.choose_replacement("id", "enam", members[1:], members[:1]))
+            asyncio.run(bootstrapper.choose_replacement_follower("id", "enam", members[1:], members[:1]))
             == "follower:5"
         )
-    assert calls.responding.await_count == 3, "a substitute is named only once it has started"
+    assert calls.find_responsive_followers.await_count == 3, "a substitute is named only once it has started"
     cluster.add("far", "weur", autoscaled=True)
     assert asyncio.run(cluster.surveyor.regions()) == ("enam",)
-    asyncio.run(cluster.surveyor.cover_regions(("", "weur", "apac")))
+    asyncio.run(cluster.surveyor.ensure_followers_in_regions(("", "weur", "apac")))
     assert asyncio.run(cluster.surveyor.regions(cached=True)) == ("enam", "weur")
     assert len(cluster.followers) == 7
 
@@ -286,22 +290,22 @@ def test_ray_restarts_an_actor_on_its_node_or_else_on_a_held_one(monkeypatch):
 
 
 def test_start_without_a_usable_node_names_the_label(monkeypatch):
-    with pytest.raises(Unreachable, match=STORAGE_LABEL):
-        Cluster(monkeypatch, [Node("head", "enam", head=True, storage=False)])
+    with pytest.raises(Unreachable, match=STORAGE_NODE_LABEL):
+        Cluster(monkeypatch, [Node("head", "enam", head=True, storage_label=False)])
 
 
 @pytest.mark.parametrize(
     ("labels", "resources", "traits"),
     [
         ({}, {"CPU": 1.0, "GPU": 0.0}, {"cpus": 1}),
-        ({STORAGE_LABEL: "True"}, {"GPU": 1.0}, {"storage": True, "gpu": True}),
-        ({STORAGE_LABEL: "no", "ray.io/accelerator-type": "A100"}, {}, {"storage": False, "gpu": True}),
+        ({STORAGE_NODE_LABEL: "True"}, {"GPU": 1.0}, {"storage": True, "gpu": True}),
+        ({STORAGE_NODE_LABEL: "no", "ray.io/accelerator-type": "A100"}, {}, {"storage": False, "gpu": True}),
         ({"ray.io/market-type": "spot"}, {}, {"spot": True}),
         ({}, {"node:__internal_head__": 1.0}, {"head": True}),
     ],
 )
 def test_node_is_read_from_rays_record(labels, resources, traits):
     record = {"NodeID": "a", "NodeManagerAddress": "10.0.0.1", "Labels": labels, "Resources": resources}
-    assert nodes.node_from_record(record) == Node("a", "local", address="10.0.0.1", **traits)
-    assert nodes.node_from_record(record, {"a"}).draining
-    assert nodes.node_from_record(record, (), {"a"}).autoscaled
+    assert nodes.node_from_ray_record(record) == Node("a", "local", address="10.0.0.1", **traits)
+    assert nodes.node_from_ray_record(record, {"a"}).draining
+    assert nodes.node_from_ray_record(record, (), {"a"}).autoscaled

@@ -7,7 +7,7 @@ import pytest
 from ray._private import ray_constants
 
 from raylite.actors.cluster import nodes, system
-from raylite.router.cli.main import RootGroup
+from raylite.router.cli.main import RootCommandGroup
 
 SETTING = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 
@@ -17,7 +17,7 @@ def hook(monkeypatch):
     """Record whether the hook is on at each connection."""
     seen = []
     monkeypatch.delenv(SETTING, raising=False)
-    for name, value in system.NODE_ENVIRONMENT.items():
+    for name, value in system.RAY_NODE_ENVIRONMENT_VARIABLES.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(ray_constants, SETTING, True)
     monkeypatch.setattr(nodes, "connect", lambda *_: seen.append(getattr(ray_constants, SETTING)))
@@ -33,7 +33,7 @@ def test_hook_is_off_only_for_nodes_with_this_python(hook):
 
 
 def test_hook_is_off_for_commands(hook):
-    group = RootGroup(
+    group = RootCommandGroup(
         examples=[], sections={"All": (click.Command("join", callback=lambda: system.start_ray("auto")),)}
     )
     group.main(["join"], standalone_mode=False)

@@ -28,9 +28,9 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_CHUNK_BYTES, COLD_SNAPSHOT_TIMEOUT_SECONDS
+from raylite.policies.limits import COLD_SNAPSHOT_CHUNK_BYTES, COLD_SNAPSHOT_TIMEOUT_SECONDS
 from raylite.policies.quorum import Member, Members
 
 COUNT = 24
@@ -65,15 +65,15 @@ def test_an_archive_that_was_never_begun_holds_nothing() -> None:
     archive = Archive(MemoryStore(), DATABASE)
     assert archive.inspect() is None
     with pytest.raises(BookmarkError):
-        archive.plan(origin(DATABASE))
+        archive.plan_restore(initial_bookmark(DATABASE))
 
 
 def test_an_archive_begins_with_the_empty_database(archive: Archive, tmp_path: Path) -> None:
     held = archive.inspect()
     assert held is not None
-    assert held.newest.bookmark == origin(DATABASE)
-    assert restored(archive, origin(DATABASE), tmp_path / "r") == EMPTY_DATABASE
-    assert archive.bootstrap(new_run()) == held.manifest, "the same at each call"
+    assert held.newest_restore_point.bookmark == initial_bookmark(DATABASE)
+    assert restored(archive, initial_bookmark(DATABASE), tmp_path / "r") == EMPTY_DATABASE
+    assert archive.upload_empty_snapshot(new_run()) == held.manifest, "the same at each call"
 
 
 @pytest.mark.parametrize("cuts", [[9, 10, COUNT], list(range(1, COUNT + 1))])
@@ -83,7 +83,7 @@ def test_every_entry_can_be_restored_byte_for_byte(
     upload(archive, log, cuts)
     held = archive.inspect()
     assert held is not None
-    assert (held.newest.bookmark, held.newest.time_us, held.problems) == (
+    assert (held.newest_restore_point.bookmark, held.newest_restore_point.time_us, held.problems) == (
         log.end,
         log.entries[-1].time_us,
         (),
@@ -95,9 +95,9 @@ def test_every_entry_can_be_restored_byte_for_byte(
 def test_a_restore_also_tells_time_epochs_and_members(archive: Archive, log: Log, tmp_path: Path) -> None:
     upload(archive, log, [10, COUNT])
     early = restore(archive, log.position(5), RealFileSystem(), tmp_path / "r")
-    assert (early.epochs, early.members, early.time_us) == (((1, 1),), None, log.entries[4].time_us)
+    assert (early.epoch_starts, early.members, early.time_us) == (((1, 1),), None, log.entries[4].time_us)
     late = restore(archive, log.end, RealFileSystem(), tmp_path / "r")
-    assert late.epochs == ((1, 1), (3, 11))
+    assert late.epoch_starts == ((1, 1), (3, 11))
     assert late.members == Members((Member("follower:0", "a"), Member("follower:1", "b")))
 
 
@@ -107,13 +107,13 @@ def test_a_large_entry_may_lie_in_many_segments(archive: Archive, log: Log, tmp_
     upload(archive, log, [large])
     after = log.position(large)
     for number, chunk in enumerate(log.entries[large].chunks):
-        name = archive.upload(after, [chunk])
+        name = archive.upload_segment(after, [chunk])
         held = archive.inspect()
         assert held is not None
         last = number == len(log.entries[large].chunks) - 1
-        assert name.ends_entry == last
-        assert held.newest.bookmark == log.position(large + last)
-        after = name.last
+        assert name.ends_with_complete_entry == last
+        assert held.newest_restore_point.bookmark == log.position(large + last)
+        after = name.last_position
     upload(archive, log, [COUNT], large + 1)
     for count in (large, large + 1, COUNT):
         assert restored(archive, log.position(count), tmp_path / "r") == log.entries[count - 1].image
@@ -124,7 +124,7 @@ def test_a_position_inside_an_entry_is_no_bookmark_to_restore(
 ) -> None:
     large = next(n for n, one in enumerate(log.entries) if len(one.chunks) > 2)
     upload(archive, log, [large])
-    inside = archive.upload(log.position(large), log.entries[large].chunks[:1]).last
+    inside = archive.upload_segment(log.position(large), log.entries[large].chunks[:1]).last_position
     for _ in range(2):
         with pytest.raises(BookmarkError):
             restore(archive, inside, RealFileSystem(), tmp_path / "r")
@@ -148,7 +148,7 @@ def test_segments_that_overlap_are_one_log(
     held = archive.inspect()
     assert held is not None
     reached = max([*first, *second])
-    assert held.newest.bookmark == log.position(reached)
+    assert held.newest_restore_point.bookmark == log.position(reached)
     path = tmp_path_factory.getbasetemp() / "overlap"
     for count in {1, reached, data.draw(st.integers(1, reached))}:
         assert restored(archive, log.position(count), path) == log.entries[count - 1].image
@@ -159,9 +159,9 @@ def test_a_restore_begins_with_the_newest_snapshot_before_the_entry(archive: Arc
     for count in (6, 12, 20):
         snapshot_at(archive, log, count)
     for count, base, steps in ((5, 0, 1), (6, 6, 0), (11, 6, 2), (12, 12, 0), (19, 12, 2), (COUNT, 20, 1)):
-        plan = archive.plan(log.position(count))
-        assert plan.manifest.state.bookmark == log.position(base)
-        assert len(plan.chain.ranges) == steps
+        plan = archive.plan_restore(log.position(count))
+        assert plan.manifest.snapshot_state.bookmark == log.position(base)
+        assert len(plan.segment_chain.ranges) == steps
 
 
 def test_a_snapshot_that_the_log_does_not_lead_to_is_not_made(archive: Archive, log: Log) -> None:
@@ -176,10 +176,10 @@ def test_what_is_not_in_the_archive_is_refused(archive: Archive, log: Log) -> No
     for goal, reason in (
         (log.position(11), "is not in this database's history"),
         (forged, "is not in this database's history"),
-        (origin("another"), "belongs to another database"),
+        (initial_bookmark("another"), "belongs to another database"),
     ):
         with pytest.raises(BookmarkError, match=reason):
-            archive.plan(goal)
+            archive.plan_restore(goal)
 
 
 # Snapshots
@@ -198,15 +198,17 @@ def test_a_snapshot_writes_only_what_changed_since_the_last(tmp_path: Path) -> N
     upload(archive, big, [6], 5)
     second = snapshot_at(archive, big, 6)
     shared = {one.name for one in first.chunks} & {one.name for one in second.chunks}
-    same = [n for n in range(0, len(before), COLD_CHUNK_BYTES) if chunk(before, n) == chunk(big.image, n)]
+    same = [
+        n for n in range(0, len(before), COLD_SNAPSHOT_CHUNK_BYTES) if chunk(before, n) == chunk(big.image, n)
+    ]
     assert 0 < len(shared) == len(same) < len(second.chunks)
-    assert all(one.size <= COLD_CHUNK_BYTES + 1000 for one in second.chunks)
+    assert all(one.size_bytes <= COLD_SNAPSHOT_CHUNK_BYTES + 1000 for one in second.chunks)
     assert restored(archive, big.end, tmp_path / "r") == big.image
     big.close()
 
 
 def chunk(image: bytes, offset: int) -> bytes:
-    return image[offset : offset + COLD_CHUNK_BYTES]
+    return image[offset : offset + COLD_SNAPSHOT_CHUNK_BYTES]
 
 
 def test_a_chunk_that_is_known_to_be_corrupt_is_written_again(
@@ -215,11 +217,13 @@ def test_a_chunk_that_is_known_to_be_corrupt_is_written_again(
     upload(archive, log, [10])
     first = snapshot_at(archive, log, 10)
     damage(store_of(archive), str(first.chunks[0].name))
-    archive.upload(log.position(10), log.entries[10].chunks)  # the entry that begins a reign: no page changes
+    archive.upload_segment(
+        log.position(10), log.entries[10].chunks
+    )  # the entry that begins a reign: no page changes
     entry = log.entries[10]
     again = snapshot_at(archive, log, 11)
     assert again.chunks == first.chunks, "nobody told"
-    archive.store.delete(str(again.state.name))
+    archive.store.delete(str(again.snapshot_state.name))
     again = snapshot_at(archive, log, 11, corrupt={str(first.chunks[0].name)})
     assert again.chunks[0].name != first.chunks[0].name
     assert restored(archive, log.position(11), tmp_path / "r") == entry.image
@@ -230,7 +234,7 @@ def test_a_snapshot_that_takes_too_long_is_given_up(archive: Archive, log: Log) 
     now = iter([0.0, COLD_SNAPSHOT_TIMEOUT_SECONDS + 1])
     with pytest.raises(Unreachable, match="uploading a snapshot timed out after"):
         snapshot_at(archive, log, 10, SnapshotUpload("f" * 16, lambda: next(now)))
-    assert [name.bookmark for name, _ in archive.snapshots()] == [log.start]
+    assert [name.bookmark for name, _ in archive.list_snapshots()] == [log.start]
 
 
 def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path: Path) -> None:
@@ -259,7 +263,9 @@ def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path:
 def archived(archive: Archive, log: Log) -> int:
     held = archive.inspect()
     assert held is not None
-    return next((n for n, one in enumerate(log.entries, 1) if one.position == held.newest.bookmark), 0)
+    return next(
+        (n for n, one in enumerate(log.entries, 1) if one.position == held.newest_restore_point.bookmark), 0
+    )
 
 
 def test_many_small_segments_make_a_snapshot_wanted_too(archive: Archive, log: Log) -> None:
@@ -325,8 +331,8 @@ def test_a_restore_goes_round_what_is_corrupt(archive: Archive, log: Log, tmp_pa
     upload(archive, log, [5, 10, COUNT])
     snapshot_at(archive, log, 6)
     newest = snapshot_at(archive, log, 12)
-    (second,) = (name for name, _ in archive.list_segments() if name.last == log.position(10))
-    name = {"manifest": newest.state.name, "chunk": newest.chunks[0].name, "segment": second}[what]
+    (second,) = (name for name, _ in archive.list_segments() if name.last_position == log.position(10))
+    name = {"manifest": newest.snapshot_state.name, "chunk": newest.chunks[0].name, "segment": second}[what]
     damage(store_of(archive), str(name))
     if what == "segment":
         upload(archive, log, [9, 14], 5)
@@ -339,14 +345,14 @@ def test_a_corrupt_last_segment_does_not_count_as_archived(archive: Archive, log
     damage(store_of(archive), str(last))
     held = archive.inspect()
     assert held is not None
-    assert held.newest.bookmark == log.position(10)
+    assert held.newest_restore_point.bookmark == log.position(10)
     assert any(str(last) in one for one in held.problems)
     with pytest.raises(Corrupt, match="missing or corrupt"):
         held.check_no_gap()
     upload(archive, log, [COUNT], 10)
     held = archive.inspect()
     assert held is not None
-    assert held.newest.bookmark == log.end
+    assert held.newest_restore_point.bookmark == log.end
     held.check_no_gap()
 
 
@@ -355,13 +361,13 @@ def test_a_gap_in_the_log_is_a_problem_and_does_not_count(archive: Archive, log:
     archive.store.delete(str(names[1]))
     held = archive.inspect()
     assert held is not None
-    assert held.newest.bookmark == log.position(5)
+    assert held.newest_restore_point.bookmark == log.position(5)
     assert any("has a gap after" in one for one in held.problems)
 
 
 def test_an_archive_whose_snapshots_are_all_corrupt_is_not_taken_for_an_empty_one(archive: Archive) -> None:
     store = store_of(archive)
-    for name, _ in archive.snapshots():
+    for name, _ in archive.list_snapshots():
         damage(store, str(name))
     with pytest.raises(Corrupt):
         archive.inspect()
@@ -373,7 +379,7 @@ def test_what_is_corrupt_under_a_segment_s_name_is_replaced(archive: Archive, lo
     upload(archive, log, [5])
     held = archive.inspect()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (log.position(5), ())
+    assert (held.newest_restore_point.bookmark, held.problems) == (log.position(5), ())
 
 
 def test_objects_with_other_names_are_left_out(archive: Archive, log: Log) -> None:
@@ -382,7 +388,7 @@ def test_objects_with_other_names_are_left_out(archive: Archive, log: Log) -> No
         archive.store.put(f"databases/{DATABASE}/{name}", b"?")
     held = archive.inspect()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (log.position(5), ())
+    assert (held.newest_restore_point.bookmark, held.problems) == (log.position(5), ())
 
 
 def test_a_lost_stretch_that_a_later_epoch_replaced_is_not_followed(
@@ -396,7 +402,7 @@ def test_a_lost_stretch_that_a_later_epoch_replaced_is_not_followed(
     upload(archive, rebuilt, [2])
     held = archive.inspect()
     assert held is not None
-    assert held.newest.bookmark == rebuilt.end
+    assert held.newest_restore_point.bookmark == rebuilt.end
     assert restored(archive, rebuilt.end, tmp_path / "r") == rebuilt.image
     assert restored(archive, log.position(11), tmp_path / "r") == log.entries[10].image, (
         "it can still be looked at"
@@ -458,7 +464,7 @@ def test_an_upload_is_not_done_before_it_was_read_back(archive: Archive, log: Lo
     with pytest.raises(Unreachable):
         upload(archive, log, [5])
     store.fail = lambda _operation, _name: None
-    assert [SegmentName.parse(one.name).last for one in store.list(f"databases/{DATABASE}/log")] == [
+    assert [SegmentName.parse(one.name).last_position for one in store.list(f"databases/{DATABASE}/log")] == [
         log.position(5)
     ]
 
@@ -486,5 +492,5 @@ def test_what_the_store_keeps_corrupt_is_noticed_before_it_counts(
     store.fail = lambda _operation, _name: None
     held = archive.inspect()
     assert held is not None
-    assert held.newest.bookmark == log.position(5)
-    assert held.manifest.state.bookmark == log.start
+    assert held.newest_restore_point.bookmark == log.position(5)
+    assert held.manifest.snapshot_state.bookmark == log.start

@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from raylite.actors.cold.aws_profile import store_options
+from raylite.actors.cold.aws_profile import obstore_options_from_profile
 from raylite.actors.cold.object_store import open_remote_store
 from raylite.policies.errors import Error, ParameterError
 
@@ -119,7 +119,7 @@ def endpoint(tmp_path, monkeypatch):
 
     def run(lines):
         (tmp_path / ".aws/config").write_text(f"[default]\n{lines}\n{SERVICES}")
-        return store_options().get("endpoint")
+        return obstore_options_from_profile().get("endpoint")
 
     return run
 

@@ -31,7 +31,7 @@ def silent(_done: int, _size: int) -> None:
 
 def original(log: Log) -> MemoryStore:
     store = MemoryStore()
-    marker.claim(store, OwnerMarker("first", DATABASE))
+    marker.claim_store(store, OwnerMarker("first", DATABASE))
     archive = begun(store)
     upload(archive, log, [3, 6])
     snapshot_at(archive, log, 6)
@@ -60,10 +60,10 @@ def test_interrupted_after_any_write_a_backup_gives_back_what_it_gave_and_the_ne
         with pytest.raises(Crash):
             copy_store(source, target, silent)
         target.crash_at = None
-        assert restored(Archive(target, DATABASE), held.newest.bookmark, tmp_path / "cut")
+        assert restored(Archive(target, DATABASE), held.newest_restore_point.bookmark, tmp_path / "cut")
         copy_store(source, target, silent)
         found = verify_backup(target, DATABASE, tmp_path, READER_EXTENSIONS)
-        assert (found.bookmark, found.problems) == (str(newest.newest.bookmark), ())
+        assert (found.bookmark, found.problems) == (str(newest.newest_restore_point.bookmark), ())
 
 
 def test_a_backup_that_misses_a_part_is_not_proven(log: Log, tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_a_first_backup_that_was_interrupted_is_none(log: Log) -> None:
     with pytest.raises(Crash):
         copy_store(source, target, silent)
     with pytest.raises(Unreachable, match="marker file that identifies raylite's cold storage was not found"):
-        marker.read(target)
+        marker.read_store_owner(target)
 
 
 def test_what_cold_storage_has_lost_stays_in_a_backup(log: Log, tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_what_cold_storage_has_lost_stays_in_a_backup(log: Log, tmp_path: Path) 
 def test_a_system_copies_over_no_other_one_not_even_its_successor(log: Log) -> None:
     source = original(log)
     successor = source.copy()
-    marker.take_over(successor, OwnerMarker("second", DATABASE), "first")
+    marker.take_over_store(successor, OwnerMarker("second", DATABASE), "first")
     for one, other in ((source, successor), (successor, source)):
         before = dict(other.objects)
         with pytest.raises(ForeignDirectory):
@@ -107,7 +107,7 @@ def test_a_system_copies_over_no_other_one_not_even_its_successor(log: Log) -> N
         assert other.objects == before
     target = MemoryStore()
     copy_store(successor, target, silent)
-    assert marker.read(target).system_id == "second"
+    assert marker.read_store_owner(target).system_id == "second"
 
 
 def test_a_corrupt_backup_and_an_empty_one_are_noticed(log: Log, tmp_path: Path) -> None:

@@ -7,13 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.unit.cold_world import DATABASE
 
-from raylite.actors.cold.chain import ChainFinder, SegmentChain
+from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import IndexedChunk, SegmentIndex
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
 
-ORIGIN = origin(DATABASE)
+ORIGIN = initial_bookmark(DATABASE)
 
 
 class Place(msgspec.Struct, frozen=True):
@@ -77,40 +77,43 @@ def reachable(pool: Pool, start: Bookmark) -> dict[bytes, Place]:
     while True:
         before = len(found)
         for contents in pool.values():
-            known = contents.after.digest in found
+            known = contents.after_position.digest in found
             for entry in contents.log_chunks:
                 known = known or entry.position.digest in found
                 if known:
-                    found[entry.position.digest] = Place(entry.position, entry.last)
+                    found[entry.position.digest] = Place(entry.position, entry.is_last_in_entry)
         if len(found) == before:
             return found
 
 
 def check(chain: SegmentChain, pool: Pool) -> None:
     """Each step goes on where the one before it ended, inside its own segment."""
-    position = chain.start
+    position = chain.start_position
     for step in chain.ranges:
-        assert step.after == position
-        first, end = pool[step.segment].count_up_to(step.after), pool[step.segment].count_up_to(step.last)
+        assert step.after_position == position
+        first, end = (
+            pool[step.segment].count_chunks_up_to(step.after_position),
+            pool[step.segment].count_chunks_up_to(step.last_position),
+        )
         assert first is not None
         assert end is not None
         assert first < end
-        position = step.last
-    assert chain.end == position
+        position = step.last_position
+    assert chain.end_position == position
 
 
 @given(worlds())
 def test_a_chain_reaches_as_far_as_any_way_does(world: tuple[Pool, list[Line]]) -> None:
     pool, lines = world
     for start in (one.bookmark for log in lines for one in log if one.ends_entry):
-        chain = ChainFinder(pool, pool.__getitem__).longest_chain(start)
+        chain = SegmentChainFinder(pool, pool.__getitem__).find_longest_chain(start)
         check(chain, pool)
         ends = [
             (one.bookmark.epoch, one.bookmark.sequence, one.ends_entry)
             for one in reachable(pool, start).values()
         ]
-        assert chain.end_key == max(ends)
-        assert (chain.end.epoch, chain.end.sequence) == chain.end_key[:2]
+        assert chain.end_sort_key == max(ends)
+        assert (chain.end_position.epoch, chain.end_position.sequence) == chain.end_sort_key[:2]
 
 
 @given(worlds())
@@ -120,11 +123,11 @@ def test_a_chain_leads_to_an_entry_exactly_if_there_is_a_way(world: tuple[Pool, 
     for start in wholes.values():
         ways = reachable(pool, start)
         for goal in wholes.values():
-            chain = ChainFinder(pool, pool.__getitem__).find_chain_to(start, goal)
+            chain = SegmentChainFinder(pool, pool.__getitem__).find_chain_to(start, goal)
             assert (chain is not None) == (goal.digest in ways)
             if chain is not None:
                 check(chain, pool)
-                assert chain.end == goal
+                assert chain.end_position == goal
 
 
 def test_segments_split_without_overlap_are_not_looked_into() -> None:
@@ -134,8 +137,8 @@ def test_segments_split_without_overlap_are_not_looked_into() -> None:
     def look(_name: SegmentName) -> SegmentIndex:
         raise AssertionError
 
-    segments = ChainFinder(pool, look)
-    assert len(segments.longest_chain(log[0].bookmark).ranges) == 1000
+    segments = SegmentChainFinder(pool, look)
+    assert len(segments.find_longest_chain(log[0].bookmark).ranges) == 1000
     chain = segments.find_chain_to(log[0].bookmark, log[1500].bookmark)
     assert chain is not None
     assert len(chain.ranges) == 500
@@ -152,7 +155,7 @@ def test_segments_of_one_large_entry_are_looked_into_a_few_times_each() -> None:
         looks += 1
         return pool[name]
 
-    assert ChainFinder(pool, look).longest_chain(ORIGIN).end == log[802].bookmark
+    assert SegmentChainFinder(pool, look).find_longest_chain(ORIGIN).end_position == log[802].bookmark
     assert looks <= 3 * len(pool)
 
 
@@ -163,13 +166,15 @@ def test_a_segment_that_cannot_be_read_is_left_by_its_end_alone_and_is_named() -
     def look(name: SegmentName) -> SegmentIndex:
         raise Corrupt("cold storage", str(name), "flipped")
 
-    segments = ChainFinder(pool, look)
-    assert segments.longest_chain(ORIGIN).end == log[3].bookmark
-    assert segments.corrupt.keys() == pool.keys()
+    segments = SegmentChainFinder(pool, look)
+    assert segments.find_longest_chain(ORIGIN).end_position == log[3].bookmark
+    assert segments.corrupt_segments.keys() == pool.keys()
 
 
 def test_entries_that_were_given_up_lose_against_a_later_epoch_of_lower_sequence() -> None:
     lost = line(ORIGIN, [(1, True)] + [(0, True)] * 9, 1)
     kept = [*lost[:3], *line(lost[2].bookmark, [(65_536, True), (0, True)], 2)[1:]]
     pool = dict([segment(lost, 0, 10), segment(kept, 2, 4)])
-    assert ChainFinder(pool, pool.__getitem__).longest_chain(ORIGIN).end == kept[4].bookmark
+    assert (
+        SegmentChainFinder(pool, pool.__getitem__).find_longest_chain(ORIGIN).end_position == kept[4].bookmark
+    )

@@ -11,7 +11,7 @@ from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.object_store import ObjectStore
-from raylite.actors.cold.recovery import RescueStore
+from raylite.actors.cold.recovery import RecoveryStagingStore
 from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Unreachable
@@ -35,7 +35,7 @@ class ScriptedS3(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def s3(monkeypatch):
-    monkeypatch.setattr(type(machine.here), "sleep", lambda *_: None)
+    monkeypatch.setattr(type(machine.current_machine), "sleep", lambda *_: None)
     with ThreadingHTTPServer(("127.0.0.1", 0), ScriptedS3) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         backend = S3Store(
@@ -62,7 +62,7 @@ def test_put_returns_once_the_object_exists(s3, statuses, requests):
 
 
 def test_put_fails_after_repeated_conflicts(s3):
-    s3.statuses = [409, 404] * limits.COLD_CONFLICT_ATTEMPTS
+    s3.statuses = [409, 404] * limits.PUT_CONFLICT_MAX_ATTEMPTS
     with pytest.raises(Unreachable, match="was not stored"):
         s3.store.put("name", b"data")
     assert not s3.statuses
@@ -72,34 +72,34 @@ def test_put_fails_after_repeated_conflicts(s3):
 def rescued(tmp_path):
     """Yield a store with one rescued segment, and the name of that segment in the log."""
     store = MemoryStore()
-    archive = Archive(RescueStore(store, DATABASE), DATABASE)
-    archive.bootstrap(new_run())
+    archive = Archive(RecoveryStagingStore(store, DATABASE), DATABASE)
+    archive.upload_empty_snapshot(new_run())
     with Log(tmp_path / "log") as log:
         log.begin()
         log.grow(2, 100)
-        yield store, archive.upload(log.start, log.chunks(0, len(log.entries)))
+        yield store, archive.upload_segment(log.start, log.chunks(0, len(log.entries)))
 
 
 def test_rescued_segment_is_kept_if_its_copy_is_missing(rescued):
     store, _ = rescued
     store.put = lambda name, data: None
     with pytest.raises(Corrupt):
-        RescueStore(store, DATABASE).publish()
-    assert store.list(names.rescue_folder(DATABASE))
+        RecoveryStagingStore(store, DATABASE).publish_staged_segments()
+    assert store.list(names.recovery_staging_folder(DATABASE))
 
 
 def test_rescued_segment_replaces_a_corrupt_object_of_the_same_name(rescued):
     store, segment = rescued
     store.put(str(segment), b"damaged")
-    RescueStore(store, DATABASE).publish()
-    assert Archive(store, DATABASE).inspect().newest.bookmark == segment.last
+    RecoveryStagingStore(store, DATABASE).publish_staged_segments()
+    assert Archive(store, DATABASE).inspect().newest_restore_point.bookmark == segment.last_position
 
 
 def test_fork_fails_if_its_pin_is_missing(rescued):
     store, segment = rescued
-    RescueStore(store, DATABASE).publish()
+    RecoveryStagingStore(store, DATABASE).publish_staged_segments()
     put = store.put
     store.put = lambda name, data: None if "/forks/" in name else put(name, data)
     with pytest.raises(Corrupt, match="object is missing"):
-        fork(Archive(store, DATABASE), "child", segment.last, lambda: 0.0)
-    assert not store.list(names.folder("child"))
+        fork(Archive(store, DATABASE), "child", segment.last_position, lambda: 0.0)
+    assert not store.list(names.archive_folder("child"))

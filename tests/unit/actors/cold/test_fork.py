@@ -10,8 +10,8 @@ from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, rest
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork, fork_start_position
-from raylite.actors.cold.names import pin_name
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.actors.cold.names import fork_pin_name
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import BookmarkError, Unreachable
 from raylite.policies.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
 
@@ -50,19 +50,24 @@ def test_a_fork_begins_as_its_parent_was(parent: Archive, log: Log, tmp_path: Pa
     made = fork(parent, FORK, log.position(count), clock)
     archive = Archive(parent.store, FORK)
     base = fork_start_position(FORK, log.position(count))
-    assert made.state.bookmark == base
+    assert made.snapshot_state.bookmark == base
     assert restored(archive, base, tmp_path / "fork") == log.entries[count - 1].image
     added = objects(parent) - before
-    assert added == {str(made.state.name), pin_name(DATABASE, FORK)}, "a manifest and a pin, nothing else"
+    assert added == {str(made.snapshot_state.name), fork_pin_name(DATABASE, FORK)}, (
+        "a manifest and a pin, nothing else"
+    )
     held = archive.inspect()
     assert held is not None
-    assert (held.newest.bookmark, held.newest.time_us) == (base, log.entries[count - 1].time_us)
+    assert (held.newest_restore_point.bookmark, held.newest_restore_point.time_us) == (
+        base,
+        log.entries[count - 1].time_us,
+    )
 
 
 def test_parent_and_fork_go_their_ways(parent: Archive, log: Log, tmp_path: Path) -> None:
     made = fork(parent, FORK, log.position(12), clock)
     archive = Archive(parent.store, FORK)
-    own = Log(tmp_path / "own", FORK, start=made.state.bookmark, image=log.entries[11].image)
+    own = Log(tmp_path / "own", FORK, start=made.snapshot_state.bookmark, image=log.entries[11].image)
     own.empty(1)
     own.run("DELETE FROM t WHERE k % 2 = 0")
     own.fill(50_000)
@@ -71,35 +76,40 @@ def test_parent_and_fork_go_their_ways(parent: Archive, log: Log, tmp_path: Path
         assert restored(archive, own.position(count), tmp_path / "r") == own.entries[count - 1].image
     assert restored(parent, log.end, tmp_path / "r") == log.image
     first = snapshot_at(archive, own, 3)
-    assert first.tails == ()
+    assert first.ancestor_log_ranges == ()
     assert restored(archive, own.end, tmp_path / "r") == own.image
     for goal, one in ((log.position(12), archive), (own.end, parent)):
         with pytest.raises(BookmarkError, match="another database"):
-            one.plan(goal)
+            one.plan_restore(goal)
     own.close()
 
 
 def test_a_fork_of_a_fork_needs_what_both_have(parent: Archive, log: Log, tmp_path: Path) -> None:
     made = fork(parent, FORK, log.position(12), clock)
     archive = Archive(parent.store, FORK)
-    own = Log(tmp_path / "own", FORK, start=made.state.bookmark, image=log.entries[11].image)
+    own = Log(tmp_path / "own", FORK, start=made.snapshot_state.bookmark, image=log.entries[11].image)
     own.empty(1)
     own.fill(100)
     upload(archive, own, [2])
     second = fork(archive, "5ec0", own.position(2), clock)
-    assert second.ancestor_ids == {DATABASE, FORK}
-    assert len(second.tails) == 2
+    assert second.ancestor_database_ids == {DATABASE, FORK}
+    assert len(second.ancestor_log_ranges) == 2
     for owner in (DATABASE, FORK):
-        assert parent.store.read(pin_name(owner, "5ec0")) is not None
-    assert restored(Archive(parent.store, "5ec0"), second.state.bookmark, tmp_path / "r") == own.image
+        assert parent.store.read(fork_pin_name(owner, "5ec0")) is not None
+    assert (
+        restored(Archive(parent.store, "5ec0"), second.snapshot_state.bookmark, tmp_path / "r") == own.image
+    )
     own.close()
 
 
 def test_a_fork_s_bookmarks_are_its_own_and_its_base_is_no_origin(log: Log) -> None:
     base = fork_start_position(FORK, log.end)
-    assert base.history == origin(FORK).history != log.end.history
-    assert base > origin(FORK)
-    assert base.digest not in (origin(FORK).digest, fork_start_position(FORK, log.position(1)).digest)
+    assert base.history == initial_bookmark(FORK).history != log.end.history
+    assert base > initial_bookmark(FORK)
+    assert base.digest not in (
+        initial_bookmark(FORK).digest,
+        fork_start_position(FORK, log.position(1)).digest,
+    )
 
 
 def test_making_a_fork_again_gives_the_same(parent: Archive, log: Log) -> None:
@@ -123,7 +133,7 @@ def test_a_fork_that_took_too_long_is_given_up(parent: Archive, log: Log) -> Non
 def test_a_fork_whose_parent_s_snapshot_goes_meanwhile_is_refused(parent: Archive, log: Log) -> None:
     store = parent.store
     assert isinstance(store, MemoryStore)
-    gone = str(parent.plan(log.position(9)).manifest.state.name)
+    gone = str(parent.plan_restore(log.position(9)).manifest.snapshot_state.name)
 
     def fail(operation: str, name: str) -> None:
         if operation == "put" and "/forks/" in name:
@@ -150,4 +160,4 @@ def test_interrupted_after_any_write_a_fork_is_there_whole_or_not_at_all(
         assert (held is not None) == (at == 2)
         made = fork(Archive(copy, DATABASE), FORK, log.position(9), clock)
         path = tmp_path / "r"
-        assert restored(Archive(copy, FORK), made.state.bookmark, path) == log.entries[8].image
+        assert restored(Archive(copy, FORK), made.snapshot_state.bookmark, path) == log.entries[8].image

@@ -15,7 +15,7 @@ from raylite.actors.cold import codec
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.manifest import (
     MAGIC,
-    LogTail,
+    AncestorLogRange,
     Manifest,
     SnapshotChunkRef,
     SnapshotState,
@@ -26,25 +26,27 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import SegmentIndex, decode_index, encode_segment
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Member, Members
 
 T = TypeVar("T")
 
-START = origin(DATABASE)
+START = initial_bookmark(DATABASE)
 PARENT = "9a2e"
-SEGMENT = SegmentName(PARENT, origin(PARENT), Bookmark(1, 4, origin(PARENT).history, b"x" * 12), 1_000, True)
+SEGMENT = SegmentName(
+    PARENT, initial_bookmark(PARENT), Bookmark(1, 4, initial_bookmark(PARENT).history, b"x" * 12), 1_000, True
+)
 FORKED = Manifest(
     SnapshotState(
-        DATABASE, Bookmark(3, 9, START.history, b"d" * 12), 77, 2000, epochs=((1, 1), (3, 8)),
-        members=Members((Member("follower:0", "a"),)), keys=b"keys",
+        DATABASE, Bookmark(3, 9, START.history, b"d" * 12), 77, 2000, epoch_starts=((1, 1), (3, 8)),
+        members=Members((Member("follower:0", "a"),)), encoded_idempotency_keys=b"keys",
     ),
     (
         SnapshotChunkRef(PARENT, "0" * 16, b"1" * 32, 1024, 5000),
         SnapshotChunkRef(DATABASE, "1" * 16, b"2" * 32, 500, 900),
     ),
-    (LogTail(SEGMENT.after, SEGMENT.last, (str(SEGMENT),), 4000),),
+    (AncestorLogRange(SEGMENT.after_position, SEGMENT.last_position, (str(SEGMENT),), 4000),),
     "a bookmark",
 )  # fmt: skip
 CHUNK = encode(ChunkHeader(EntryKind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
@@ -57,7 +59,7 @@ leaves = st.one_of(
 
 def sealed(magic: bytes, body: bytes) -> bytes:
     """As an envelope is made, of any body: whoever can write objects can do that."""
-    fixed = struct.pack(">4sBxxxI", magic, codec.VERSION, len(body))
+    fixed = struct.pack(">4sBxxxI", magic, codec.ENVELOPE_VERSION, len(body))
     return fixed + codec.checksum(fixed + body) + body
 
 
@@ -81,9 +83,9 @@ def forged(struct_: msgspec.Struct, magic: bytes, data: st.DataObject) -> bytes:
 def test_a_manifest_is_read_as_it_was_written() -> None:
     store = MemoryStore()
     assert write_manifest(store, FORKED) == FORKED
-    assert FORKED.ancestor_ids == {PARENT}
-    assert FORKED.objects == {str(one.name) for one in FORKED.chunks} | {str(SEGMENT)}
-    assert (FORKED.snapshot_chunk_bytes, FORKED.tail_bytes) == (5900, 4000)
+    assert FORKED.ancestor_database_ids == {PARENT}
+    assert FORKED.required_object_names == {str(one.name) for one in FORKED.chunks} | {str(SEGMENT)}
+    assert (FORKED.snapshot_chunk_bytes, FORKED.ancestor_log_bytes) == (5900, 4000)
 
 
 def test_of_two_manifests_of_one_position_the_first_stays() -> None:
@@ -95,7 +97,7 @@ def test_of_two_manifests_of_one_position_the_first_stays() -> None:
 
 def test_no_flipped_bit_and_no_other_length_passes() -> None:
     data = FORKED.encode()
-    name = FORKED.state.name
+    name = FORKED.snapshot_state.name
     for at in range(len(data)):
         for wrong in (data[:at], data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :]):
             store = MemoryStore()
@@ -111,13 +113,13 @@ def test_no_flipped_bit_and_no_other_length_passes() -> None:
 @given(st.data())
 def test_a_forged_manifest_is_corruption_or_one_that_can_be(data: st.DataObject) -> None:
     store = MemoryStore()
-    store.put(str(FORKED.state.name), forged(FORKED, MAGIC, data))
+    store.put(str(FORKED.snapshot_state.name), forged(FORKED, MAGIC, data))
     try:
-        found = read_manifest(store, FORKED.state.name)
+        found = read_manifest(store, FORKED.snapshot_state.name)
     except Corrupt:
         return
-    assert found.state.name == FORKED.state.name
-    assert found.objects
+    assert found.snapshot_state.name == FORKED.snapshot_state.name
+    assert found.required_object_names
     assert found.encode()
 
 
@@ -138,17 +140,17 @@ def test_forged_contents_of_a_segment_are_corruption_or_ones_that_can_be(data: s
 
 @pytest.mark.parametrize("database_id", ["", "a/b", "..", "x" * 200])
 def test_an_id_that_is_none_is_corruption_wherever_it_stands(database_id: str) -> None:
-    position = origin(database_id)
-    state = msgspec.structs.replace(FORKED.state, database_id=database_id)
+    position = initial_bookmark(database_id)
+    state = msgspec.structs.replace(FORKED.snapshot_state, database_id=database_id)
     owned = msgspec.structs.replace(FORKED.chunks[0], database_id=database_id)
     for forgery in (
-        msgspec.structs.replace(FORKED, state=state),
+        msgspec.structs.replace(FORKED, snapshot_state=state),
         msgspec.structs.replace(FORKED, chunks=(owned,)),
     ):
         store = MemoryStore()
-        store.put(str(FORKED.state.name), forgery.encode())
+        store.put(str(FORKED.snapshot_state.name), forgery.encode())
         with pytest.raises(Corrupt):
-            read_manifest(store, FORKED.state.name)
+            read_manifest(store, FORKED.snapshot_state.name)
     with pytest.raises(Corrupt):
         encode_segment(database_id, position, [CHUNK])
 
@@ -167,10 +169,10 @@ def unsealed(magic: bytes, data: bytes, kind: type[T]) -> T:
 
 def test_a_manifest_under_another_s_name_is_corruption() -> None:
     store = MemoryStore()
-    made = Archive(store, "07e2").bootstrap(new_run())
-    store.put(str(FORKED.state.name), made.encode())
+    made = Archive(store, "07e2").upload_empty_snapshot(new_run())
+    store.put(str(FORKED.snapshot_state.name), made.encode())
     with pytest.raises(Corrupt, match="does not match its object name"):
-        read_manifest(store, FORKED.state.name)
+        read_manifest(store, FORKED.snapshot_state.name)
 
 
 def test_a_body_that_is_nested_deeper_than_anybody_may_follow_is_refused() -> None:
@@ -178,6 +180,6 @@ def test_a_body_that_is_nested_deeper_than_anybody_may_follow_is_refused() -> No
     body = msgspec.msgpack.encode(FORKED)
     deep = bytes([body[0] + 1]) + body[1:] + b"\x91" * 10_000_000 + b"\xc0"
     store = MemoryStore()
-    store.put(str(FORKED.state.name), sealed(MAGIC, deep))
+    store.put(str(FORKED.snapshot_state.name), sealed(MAGIC, deep))
     with pytest.raises(Corrupt):
-        read_manifest(store, FORKED.state.name)
+        read_manifest(store, FORKED.snapshot_state.name)

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from raylite.actors.cold import connections, marker, pools
-from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
+from raylite.actors.cold.access import ArchiveWorker, RevocableArchiveAccess
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.platform.executor import DaemonExecutor, ExecutorLane
+from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonExecutor
 from raylite.policies.errors import ForeignDirectory, Unreachable
 
 
@@ -31,9 +31,9 @@ def test_forked_child_does_not_count_on_the_threads_of_its_parent():
 
 def test_hanging_lane_occupies_one_thread():
     pool, release = DaemonExecutor(2, "test"), threading.Event()
-    hanging = ExecutorLane(pool)
+    hanging = ConcurrencyLimitedExecutor(pool)
     futures = [hanging.submit(release.wait, 60) for _ in range(4)]
-    assert ExecutorLane(pool).submit(int, "1").result(30) == 1
+    assert ConcurrencyLimitedExecutor(pool).submit(int, "1").result(30) == 1
     release.set()
     assert all(future.result(30) for future in futures)
 
@@ -41,7 +41,7 @@ def test_hanging_lane_occupies_one_thread():
 def test_lanes_take_turns():
     pool, release, order = DaemonExecutor(1, "test"), threading.Event(), []
     pool.submit(release.wait, 30)
-    lanes = {"a": ExecutorLane(pool), "b": ExecutorLane(pool)}
+    lanes = {"a": ConcurrencyLimitedExecutor(pool), "b": ConcurrencyLimitedExecutor(pool)}
     futures = [lanes[name].submit(order.append, name) for name in "aaabb"]
     release.set()
     for future in futures:
@@ -69,25 +69,25 @@ def test_at_most_two_restore_checks_run_at_once():
 def test_marker_check_is_shared_until_it_expires(tmp_path, monkeypatch):
     address, now = str(tmp_path), [100.0]
     monkeypatch.setattr(connections, "boottime", lambda: now[0])
-    marker.claim(open_store(address), marker.OwnerMarker("old"))
+    marker.claim_store(open_store(address), marker.OwnerMarker("old"))
     store = connections.connect(address, "old")
-    marker.take_over(open_store(address), marker.OwnerMarker("new"), "old")
+    marker.take_over_store(open_store(address), marker.OwnerMarker("new"), "old")
     assert connections.connect(address, "old") is store
-    now[0] += connections.MARKER_CACHE_SECONDS
+    now[0] += connections.OWNER_CHECK_CACHE_SECONDS
     with pytest.raises(ForeignDirectory):
         connections.connect(address, "old")
 
 
 def test_running_job_sends_no_request_after_the_fence(tmp_path):
-    marker.claim(open_store(str(tmp_path)), marker.OwnerMarker("system"))
-    access = ArchiveAccess(SimpleNamespace(cold=str(tmp_path), system_id="system"), "database")
+    marker.claim_store(open_store(str(tmp_path)), marker.OwnerMarker("system"))
+    access = RevocableArchiveAccess(SimpleNamespace(cold=str(tmp_path), system_id="system"), "database")
 
     def job():
-        store = access.archive().store
+        store = access.open_archive().store
         store.put("objects/before", b"")
         access.fence()
         store.put("objects/after", b"")
 
     with pytest.raises(Unreachable, match="the primary stopped"):
-        asyncio.run(ArchiveWorker(access, pools.create_maintenance_lane()).run_in_thread(job))
+        asyncio.run(ArchiveWorker(access, pools.create_maintenance_executor()).run_in_thread(job))
     assert [path.name for path in (tmp_path / "objects").iterdir()] == ["before"]

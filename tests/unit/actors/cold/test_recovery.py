@@ -20,19 +20,19 @@ from tests.unit.cold_world import (
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.names import rescue_folder
+from raylite.actors.cold.names import recovery_staging_folder
 from raylite.actors.cold.recovery import (
-    RescueStore,
+    RecoveryStagingStore,
     archive_recovery_entry,
     plan_recovery,
     recovered_log_base,
 )
 from raylite.actors.core.history import LogHistory
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt
-from raylite.policies.limits import RECOVERY_EPOCHS
+from raylite.policies.limits import RECOVERY_EPOCH_JUMP
 from raylite.policies.quorum import Member, Members
-from raylite.policies.rebuilt import Rebuilt
+from raylite.policies.rebuilt import RecoveryPoint
 
 COUNT = 12
 MEMBERS = Members(tuple(Member(f"follower:{n}", f"new{n}") for n in range(5)))
@@ -51,7 +51,7 @@ def log(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Log]:
         yield made
 
 
-def position_of(rebuilt: Rebuilt) -> Bookmark:
+def position_of(rebuilt: RecoveryPoint) -> Bookmark:
     return recovered_log_base(rebuilt, MEMBERS).position
 
 
@@ -66,15 +66,15 @@ def test_it_goes_on_after_the_newest_entry_that_is_archived_far_above_all_epochs
     found = plan_recovery(archive)
     assert (found.bookmark, found.time_us) == (str(log.position(10)), log.entries[9].time_us)
     assert found.epochs == ((1, 1), (2, 5), (5, 9))
-    assert found.epoch == 5 + RECOVERY_EPOCHS
+    assert found.epoch == 5 + RECOVERY_EPOCH_JUMP
     archive_recovery_entry(archive, found, new_run())
     base = recovered_log_base(found, MEMBERS)
     assert (base.position.epoch, base.position.sequence) == (found.epoch, 11)
-    assert base.epochs == (*found.epochs, (found.epoch, 11))
+    assert base.epoch_table == (*found.epochs, (found.epoch, 11))
     assert base.members == MEMBERS
     held = archive.inspect()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (base.position, ())
+    assert (held.newest_restore_point.bookmark, held.problems) == (base.position, ())
     assert restored(archive, base.position, tmp_path / "r") == log.entries[9].image
     assert restored(archive, log.position(6), tmp_path / "r") == log.entries[5].image, (
         "what was is still there"
@@ -89,18 +89,18 @@ def test_whatever_a_primary_of_old_times_uploads_later_counts_for_nothing(log: L
     upload(archive, log, [9, COUNT], 7)
     late = Log(tmp_path / "late", start=log.position(7), image=log.entries[6].image)
     late.empty(found.epoch - 1)
-    archive.upload(log.position(7), late.chunks())
+    archive.upload_segment(log.position(7), late.chunks())
     late.close()
     held = archive.inspect()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (position_of(found), ())
+    assert (held.newest_restore_point.bookmark, held.problems) == (position_of(found), ())
     with Log(tmp_path / "own", start=position_of(found), image=log.entries[6].image) as own:
         own.empty(found.epoch + 1)
         own.run("DELETE FROM t WHERE k > 1")
         upload(archive, own, [2])
         held = archive.inspect()
         assert held is not None
-        assert held.newest.bookmark == own.end
+        assert held.newest_restore_point.bookmark == own.end
         assert restored(archive, own.end, tmp_path / "r") == own.image
 
 
@@ -111,13 +111,13 @@ def test_the_lost_part_of_an_entry_that_was_not_uploaded_whole_is_left_out(tmp_p
         log.fill(3_000_000)
         assert len(log.entries[3].chunks) > 2
         archive = begun()
-        archive.upload(log.start, log.chunks(0, 3) + list(log.entries[3].chunks[:2]))
+        archive.upload_segment(log.start, log.chunks(0, 3) + list(log.entries[3].chunks[:2]))
         found = plan_recovery(archive)
         assert found.bookmark == str(log.position(3))
         archive_recovery_entry(archive, found, new_run())
         held = archive.inspect()
         assert held is not None
-        assert held.newest.bookmark == position_of(found)
+        assert held.newest_restore_point.bookmark == position_of(found)
         assert restored(archive, position_of(found), tmp_path / "r") == log.entries[2].image
         with Log(tmp_path / "own", start=position_of(found), image=log.entries[2].image) as own:
             own.empty(found.epoch + 1)
@@ -125,29 +125,29 @@ def test_the_lost_part_of_an_entry_that_was_not_uploaded_whole_is_left_out(tmp_p
             upload(archive, own, [2])
             made = fork(archive, "f02cf02c", own.end, lambda: 0.0)
             copy = Archive(archive.store, "f02cf02c")
-            assert restored(copy, made.state.bookmark, tmp_path / "fork") == own.image
+            assert restored(copy, made.snapshot_state.bookmark, tmp_path / "fork") == own.image
 
 
 def test_what_a_rebuild_rescued_is_no_part_of_the_log_before_it_is_kept(log: Log, tmp_path: Path) -> None:
     """The quorum that was taken for lost came back, and had other entries behind the same place."""
     archive = begun()
     upload(archive, log, [4])
-    rescue = RescueStore(archive.store, DATABASE)
+    rescue = RecoveryStagingStore(archive.store, DATABASE)
     upload(Archive(rescue, DATABASE), log, [7, 9], 4)
     assert plan_recovery(Archive(rescue, DATABASE)).bookmark == str(log.position(9))
     held = archive.inspect()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (log.position(4), ())
+    assert (held.newest_restore_point.bookmark, held.problems) == (log.position(4), ())
     store = archive.store
     assert isinstance(store, MemoryStore)
     for at in range(1, 4):
         store.writes, store.crash_at = 0, at
         with pytest.raises(Crash):
-            rescue.publish()
+            rescue.publish_staged_segments()
     store.crash_at = None
-    rescue.publish()
+    rescue.publish_staged_segments()
     assert restored(archive, log.position(9), tmp_path / "r") == log.entries[8].image
-    assert not store.list(rescue_folder(DATABASE))
+    assert not store.list(recovery_staging_folder(DATABASE))
 
 
 def test_interrupted_after_any_write_the_next_attempt_holds_the_same(log: Log) -> None:
@@ -161,10 +161,10 @@ def test_interrupted_after_any_write_the_next_attempt_holds_the_same(log: Log) -
             assert at < 20
         held = Archive(store, DATABASE).inspect()
         assert held is not None
-        assert held.newest.bookmark == position_of(found)
+        assert held.newest_restore_point.bookmark == position_of(found)
 
 
-def attempts(store: MemoryStore, found: Rebuilt) -> Iterator[int]:
+def attempts(store: MemoryStore, found: RecoveryPoint) -> Iterator[int]:
     """Attempts that are cut one write later each, all on the same store, until one comes to its end."""
     at = 0
     while True:
@@ -182,18 +182,18 @@ def attempts(store: MemoryStore, found: Rebuilt) -> Iterator[int]:
 def test_what_was_never_uploaded_begins_empty_and_says_so(tmp_path: Path) -> None:
     archive = Archive(MemoryStore(), DATABASE)
     found = plan_recovery(archive)
-    assert found == Rebuilt(str(origin(DATABASE)), 0, (), RECOVERY_EPOCHS)
+    assert found == RecoveryPoint(str(initial_bookmark(DATABASE)), 0, (), RECOVERY_EPOCH_JUMP)
     archive_recovery_entry(archive, found, new_run())
     assert position_of(found).sequence == 1
     held = archive.inspect()
     assert held is not None
-    assert held.newest.bookmark == position_of(found)
+    assert held.newest_restore_point.bookmark == position_of(found)
 
 
 def test_a_log_without_the_snapshot_before_it_is_corruption_and_no_empty_database(log: Log) -> None:
     archive = begun()
     upload(archive, log, [4])
-    for name, _ in archive.snapshots():
+    for name, _ in archive.list_snapshots():
         archive.store.delete(str(name))
     with pytest.raises(Corrupt, match="the snapshot that they start from is missing"):
         plan_recovery(archive)
@@ -203,18 +203,18 @@ def test_bookmarks_up_to_the_last_upload_stand_and_later_ones_are_called_lost(lo
     archive = begun()
     upload(archive, log, [6])
     base = recovered_log_base(plan_recovery(archive), MEMBERS)
-    history = LogHistory(base.position, base.epochs)
+    history = LogHistory(base.position, base.epoch_table)
     for count in range(1, 7):
-        history.check(log.position(count))
+        history.check_bookmark(log.position(count))
     for count in range(7, COUNT + 1):
         with pytest.raises(BookmarkError, match="was lost when this database was rebuilt"):
-            history.check(log.position(count))
+            history.check_bookmark(log.position(count))
     unknown = Bookmark(77, 400, log.start.history, bytes(12))
     with pytest.raises(BookmarkError, match="was lost"):
-        history.check(unknown)
+        history.check_bookmark(unknown)
     other = Bookmark(4, 2, log.start.history, bytes(12))
     with pytest.raises(BookmarkError, match="not in this database's history"):
-        history.check(other)
+        history.check_bookmark(other)
 
 
 def test_a_second_rebuild_goes_on_above_the_first(log: Log) -> None:
@@ -224,6 +224,6 @@ def test_a_second_rebuild_goes_on_above_the_first(log: Log) -> None:
     archive_recovery_entry(archive, first, new_run())
     second = plan_recovery(archive)
     assert second.bookmark == str(position_of(first))
-    assert second.epoch == first.epoch + RECOVERY_EPOCHS
+    assert second.epoch == first.epoch + RECOVERY_EPOCH_JUMP
     base = recovered_log_base(second, MEMBERS)
-    assert [epoch for epoch, _ in base.epochs] == [1, 2, first.epoch, second.epoch]
+    assert [epoch for epoch, _ in base.epoch_table] == [1, 2, first.epoch, second.epoch]

@@ -30,15 +30,19 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.marker import OwnerMarker
-from raylite.actors.cold.names import folder, pin_name
+from raylite.actors.cold.names import archive_folder, fork_pin_name
 from raylite.actors.cold.retention import RetentionPass, delete_archive, find_orphaned_forks
 from raylite.actors.core import messages as m
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import BookmarkError, Corrupt, NotAllowed
-from raylite.policies.limits import COLD_CLOCK_SKEW_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
+from raylite.policies.limits import (
+    COLD_CLOCK_SKEW_SECONDS,
+    COLD_RETENTION_SECONDS,
+    UNREFERENCED_OBJECT_GRACE_SECONDS,
+)
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 
@@ -74,15 +78,15 @@ class Family:
         end, image = self.ends[CHILD]
         self._fork(path, CHILD, GRANDCHILD, end, image)
         stranger = Archive(self.store, OTHER)
-        stranger.bootstrap(new_run())
-        stranger.upload(other.start, other.chunks())
+        stranger.upload_empty_snapshot(new_run())
+        stranger.upload_segment(other.start, other.chunks())
         self.ends[OTHER] = (other.end, other.image)
         self.store.time += 2 * DAY
         self.store.writes = 0
 
     def _fork(self, path: Path, parent: str, fork_id: str, goal: Bookmark, image: bytes) -> None:
         made = fork(Archive(self.store, parent), fork_id, goal, lambda: 0.0)
-        with Log(path / fork_id, fork_id, start=made.state.bookmark, image=image) as own:
+        with Log(path / fork_id, fork_id, start=made.snapshot_state.bookmark, image=image) as own:
             own.empty(1)
             own.fill(500)
             upload(Archive(self.store, fork_id), own, [2])
@@ -107,7 +111,7 @@ def store(family: Family) -> MemoryStore:
 
 def of(store: MemoryStore, database_id: str) -> set[str]:
     """Its objects."""
-    return {one.name for one in store.list(folder(database_id))}
+    return {one.name for one in store.list(archive_folder(database_id))}
 
 
 def remove_now(store: MemoryStore, database_id: str) -> bool:
@@ -116,7 +120,7 @@ def remove_now(store: MemoryStore, database_id: str) -> bool:
 
 def sweep(store: MemoryStore, database_id: str = DATABASE) -> None:
     store.settle()
-    assert not RetentionPass(Archive(store, database_id), lambda: store.time).delete_expired().problem
+    assert not RetentionPass(Archive(store, database_id), lambda: store.time).delete_expired().failure_reason
 
 
 # One database
@@ -139,8 +143,8 @@ def test_a_fork_goes_with_its_pins_and_what_was_kept_for_it(
     assert remove_now(store, GRANDCHILD)
     assert not of(store, GRANDCHILD)
     for owner in (DATABASE, CHILD):
-        assert pin_name(owner, GRANDCHILD) not in store.objects
-    assert pin_name(DATABASE, CHILD) in store.objects
+        assert fork_pin_name(owner, GRANDCHILD) not in store.objects
+    assert fork_pin_name(DATABASE, CHILD) in store.objects
     family.check(store, tmp_path, {GRANDCHILD})
 
 
@@ -152,13 +156,13 @@ def test_what_forks_need_of_a_database_stays_until_they_go(
         before = of(store, one)
         assert not remove_now(store, one)
         assert of(store, one) < before, "but no more than they need"
-        assert not Archive(store, one).snapshots()
+        assert not Archive(store, one).list_snapshots()
     family.check(store, tmp_path, {DATABASE, CHILD})
-    assert pin_name(DATABASE, CHILD) not in store.objects
+    assert fork_pin_name(DATABASE, CHILD) not in store.objects
     assert remove_now(store, GRANDCHILD)
     for one in (DATABASE, CHILD):
         assert remove_now(store, one)
-    assert all(one.startswith(folder(OTHER)) for one in store.objects), left
+    assert all(one.startswith(archive_folder(OTHER)) for one in store.objects), left
 
 
 def test_a_deleted_parent_is_given_up_once_a_fork_has_snapshots_of_its_own(
@@ -169,7 +173,7 @@ def test_a_deleted_parent_is_given_up_once_a_fork_has_snapshots_of_its_own(
     archive = Archive(store, CHILD)
     end, image = family.ends[CHILD]
     state = SnapshotState(CHILD, end, 0, len(image) // PAGE_SIZE)
-    archive.snapshot(ImagePages(state, image), new_run())
+    archive.upload_snapshot(ImagePages(state, image), new_run())
     store.time += COLD_RETENTION_SECONDS + DAY
     sweep(store, CHILD)
     assert remove_now(store, DATABASE)
@@ -177,7 +181,7 @@ def test_a_deleted_parent_is_given_up_once_a_fork_has_snapshots_of_its_own(
 
 
 def test_nothing_of_a_database_goes_as_long_as_a_fork_of_it_cannot_be_read(store: MemoryStore) -> None:
-    (name, _) = Archive(store, CHILD).snapshots()[0]
+    (name, _) = Archive(store, CHILD).list_snapshots()[0]
     store.change(str(name), b"damaged")
     chunks = {one for one in of(store, DATABASE) if "/snapshots/" not in one}
     with pytest.raises(Corrupt, match=CHILD):
@@ -186,7 +190,7 @@ def test_nothing_of_a_database_goes_as_long_as_a_fork_of_it_cannot_be_read(store
 
 
 def test_a_database_that_cannot_be_read_itself_goes(store: MemoryStore) -> None:
-    for name, _ in Archive(store, OTHER).snapshots():
+    for name, _ in Archive(store, OTHER).list_snapshots():
         store.change(str(name), b"damaged")
     assert remove_now(store, OTHER)
     assert not of(store, OTHER)
@@ -236,7 +240,7 @@ def test_a_removal_and_a_fork_at_once_leave_a_whole_fork_or_none(
             store, partial(remove_now, store, DATABASE), partial(fork_now, store, log.position(5), made), at
         )
         if made[0]:
-            (name, _) = Archive(store, "aaaa").snapshots()[0]
+            (name, _) = Archive(store, "aaaa").list_snapshots()[0]
             assert restored(Archive(store, "aaaa"), name.bookmark, tmp_path / "r") == log.entries[4].image
         family.check(store, tmp_path, {DATABASE})
         if over:
@@ -255,7 +259,7 @@ def test_a_fork_during_which_its_parent_is_removed_is_whole_or_none(
             store, partial(fork_now, store, log.position(5), made), partial(remove_now, store, DATABASE), at
         )
         if made[0]:
-            (name, _) = Archive(store, "aaaa").snapshots()[0]
+            (name, _) = Archive(store, "aaaa").list_snapshots()[0]
             assert restored(Archive(store, "aaaa"), name.bookmark, tmp_path / "r") == log.entries[4].image
         family.check(store, tmp_path, {DATABASE})
         if over:
@@ -283,11 +287,13 @@ def test_a_fork_that_nobody_knows_is_a_stray_once_nobody_can_be_about_to_make_it
 
 
 def test_a_pin_of_a_fork_of_which_there_is_nothing_else_goes(store: MemoryStore) -> None:
-    store.put(pin_name(OTHER, "aaaa"), b"pin")
+    store.put(fork_pin_name(OTHER, "aaaa"), b"pin")
     assert find_orphaned_forks(store, {OTHER}, store.time) == set()
-    assert pin_name(OTHER, "aaaa") in store.objects, "it may be about to be made"
-    assert find_orphaned_forks(store, {OTHER, "aaaa"}, store.time + COLD_GRACE_SECONDS) == set()
-    assert pin_name(OTHER, "aaaa") not in store.objects
+    assert fork_pin_name(OTHER, "aaaa") in store.objects, "it may be about to be made"
+    assert (
+        find_orphaned_forks(store, {OTHER, "aaaa"}, store.time + UNREFERENCED_OBJECT_GRACE_SECONDS) == set()
+    )
+    assert fork_pin_name(OTHER, "aaaa") not in store.objects
 
 
 # The registry's part
@@ -300,7 +306,7 @@ class World:
         self.database = CatalogueDatabase(path / "catalogue")
         self.catalogue = self.database.catalogue
         self.store = MemoryStore()
-        marker.claim(self.store, OwnerMarker("system"))
+        marker.claim_store(self.store, OwnerMarker("system"))
         settings = Settings("system", str(path), b"", Regions(), cold="memory")
         self.removal = FollowerDataRemover(self.catalogue, dropped, cold=True)
         self.off_seconds = 0.0
@@ -321,7 +327,7 @@ class World:
     async def make(self, database_id: str, fork: Fork | None = None) -> DatabaseEntry:
         entry = DatabaseEntry(database_id, database_id, None, "enam", (), "auto", self.now_us(), fork)
         await self.catalogue.insert(entry)
-        Archive(self.store, database_id).bootstrap(new_run())
+        Archive(self.store, database_id).upload_empty_snapshot(new_run())
         return entry
 
 
@@ -376,15 +382,15 @@ def test_nothing_goes_while_clocks_disagree_or_the_store_is_another_s(tmp_path: 
         world.store.time += COLD_RETENTION_SECONDS
         for world.off_seconds in (COLD_CLOCK_SKEW_SECONDS + 1, -COLD_CLOCK_SKEW_SECONDS - 1):
             await world.look()
-            assert "stay in cold storage until the wrong clock is corrected" in world.cold.problem
+            assert "stay in cold storage until the wrong clock is corrected" in world.cold.last_error_message
         world.off_seconds = 0.0
-        marker.take_over(world.store, OwnerMarker("successor"), "system")
+        marker.take_over_store(world.store, OwnerMarker("successor"), "system")
         await world.look()
-        assert "belongs to system successor" in world.cold.problem
+        assert "belongs to system successor" in world.cold.last_error_message
         assert of(world.store, OTHER)
         world.store.delete("successors/00000001")
         await world.look()
-        assert (world.cold.problem, of(world.store, OTHER)) == ("", set())
+        assert (world.cold.last_error_message, of(world.store, OTHER)) == ("", set())
 
     run(tmp_path, case)
 
@@ -393,12 +399,12 @@ def test_one_that_cannot_be_removed_holds_no_other_up(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         for one in (DATABASE, OTHER):
             await world.catalogue.delete(await world.make(one), world.now_us())
-        fork(Archive(world.store, DATABASE), CHILD, origin(DATABASE), lambda: 0.0)
-        (name, _) = Archive(world.store, CHILD).snapshots()[0]
+        fork(Archive(world.store, DATABASE), CHILD, initial_bookmark(DATABASE), lambda: 0.0)
+        (name, _) = Archive(world.store, CHILD).list_snapshots()[0]
         world.store.change(str(name), b"damaged")
         world.store.time += COLD_RETENTION_SECONDS
         await world.look()
-        assert DATABASE in world.cold.problem
+        assert DATABASE in world.cold.last_error_message
         assert not of(world.store, OTHER)
 
     run(tmp_path, case)
@@ -407,26 +413,26 @@ def test_one_that_cannot_be_removed_holds_no_other_up(tmp_path: Path) -> None:
 def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.make(DATABASE)
-        goal = origin(DATABASE)
+        goal = initial_bookmark(DATABASE)
         begun = Fork(DATABASE, str(goal), 0)
         fork(Archive(world.store, DATABASE), CHILD, goal, lambda: 0.0)
         fork(Archive(world.store, DATABASE), GRANDCHILD, goal, lambda: 0.0)
         await world.look()
         assert await world.notes() == []
         await world.catalogue.insert(DatabaseEntry(GRANDCHILD, "made", None, "enam", (), "auto", 1, begun))
-        world.store.time += COLD_GRACE_SECONDS
+        world.store.time += UNREFERENCED_OBJECT_GRACE_SECONDS
         world.removal.has_pending_tombstones = False
         await world.look()
         assert (await world.notes(), world.removal.has_pending_tombstones) == ([CHILD], True)
         with pytest.raises(NotAllowed, match=r"creating the fork .* after its deadline"):
             await world.catalogue.insert(DatabaseEntry(CHILD, "late", None, "enam", (), "auto", 1, begun))
-        assert [one.name for one in await world.catalogue.all()] == [DATABASE, "made"]
+        assert [one.name for one in await world.catalogue.list_databases()] == [DATABASE, "made"]
         assert of(world.store, CHILD)
         world.store.time += COLD_RETENTION_SECONDS
         await world.removal.run([], world.now_us())
         await world.look()
         assert not of(world.store, CHILD)
-        assert pin_name(DATABASE, CHILD) not in world.store.objects
+        assert fork_pin_name(DATABASE, CHILD) not in world.store.objects
         assert of(world.store, GRANDCHILD)
         assert await world.notes() == []
 
@@ -436,7 +442,7 @@ def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_pat
 def test_what_is_a_database_is_never_noted_as_a_stray(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.make(CHILD)
-        await world.catalogue.add_abandoned_fork(CHILD, 1)
+        await world.catalogue.add_abandoned_fork_tombstone(CHILD, 1)
         assert await world.notes() == []
 
     run(tmp_path, case)
@@ -448,10 +454,10 @@ def test_what_is_not_kept_any_more_does_not_come_back_empty(tmp_path: Path) -> N
         await world.catalogue.delete(entry, world.now_us())
         former = await world.catalogue.find_last_deleted(DATABASE)
         assert former is not None
-        assert (await world.cold.fork(former, CHILD)).parent == DATABASE
+        assert (await world.cold.fork_deleted_database(former, CHILD)).parent == DATABASE
         world.store.time += COLD_RETENTION_SECONDS
         with pytest.raises(NotAllowed, match="which has no data in cold storage"):
-            await world.cold.fork(former, GRANDCHILD)
+            await world.cold.fork_deleted_database(former, GRANDCHILD)
 
     run(tmp_path, case)
 
@@ -460,11 +466,11 @@ def test_clone_does_not_remove_a_database_that_the_original_still_writes(tmp_pat
     async def case(world):
         await world.catalogue.delete(await world.make(OTHER), world.now_us())
         world.store.time += COLD_RETENTION_SECONDS
-        Archive(world.store, OTHER).upload(other.start, other.chunks())
+        Archive(world.store, OTHER).upload_segment(other.start, other.chunks())
         before = of(world.store, OTHER)
         await world.look()
         assert of(world.store, OTHER) == before
-        assert not world.cold.problem  # a restored backup has new timestamps too
+        assert not world.cold.last_error_message  # a restored backup has new timestamps too
 
     run(tmp_path, case)
 
@@ -473,9 +479,9 @@ def test_nothing_is_removed_while_cold_storage_holds_another_catalogue(tmp_path)
     async def case(world):
         await world.catalogue.delete(await world.make(OTHER), world.now_us())
         world.store.time += COLD_RETENTION_SECONDS
-        world.cold._has_foreign_archive = lambda: asyncio.sleep(0, True)
+        world.cold._has_conflicting_archive = lambda: asyncio.sleep(0, True)
         await world.look()
         assert of(world.store, OTHER)
-        assert "conflicting history of the catalogue" in world.cold.problem
+        assert "conflicting history of the catalogue" in world.cold.last_error_message
 
     run(tmp_path, case)

@@ -33,21 +33,21 @@ from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
-from raylite.actors.cold.past import PastStateCache
+from raylite.actors.cold.past import TimeTravelFileCache
 from raylite.actors.cold.restore import map_with_read_ahead, restore, restore_by_plan
 from raylite.actors.cold.retention import RetentionPass
-from raylite.actors.cold.snapshot import FilePages
+from raylite.actors.cold.snapshot import FilePageSource
 from raylite.actors.cold.timeline import entry_at_time
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory, remove_restored_files
 from raylite.actors.storage.files import RealFileSystem
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, StorageFull, Unreachable
-from raylite.policies.limits import COLD_LEFTOVER_SECONDS
+from raylite.policies.limits import COLD_TEMP_FILE_EXPIRY_SECONDS
 
 COUNT = 14
 
@@ -147,7 +147,7 @@ def test_a_restore_outlasts_a_store_that_is_away_for_a_moment(
     store, failures = archive.store, itertools.chain([True] * 3, itertools.repeat(False))
     assert isinstance(store, MemoryStore)
     slept: list[float] = []
-    monkeypatch.setattr(machine.here, "sleep", slept.append)
+    monkeypatch.setattr(machine.current_machine, "sleep", slept.append)
     busy = Unreachable("cold storage", "SlowDown")
     store.fail = lambda _operation, name: busy if "/chunks/" in name and next(failures) else None
     assert restored(archive, log.end, tmp_path / "r") == log.entries[-1].image
@@ -159,7 +159,7 @@ def test_a_restore_that_is_interrupted_leaves_no_file_that_looks_corrupt(
 ) -> None:
     """Its copy is opened all the same, and goes on from its beginning."""
     slept: list[float] = []
-    monkeypatch.setattr(machine.here, "sleep", slept.append)
+    monkeypatch.setattr(machine.current_machine, "sleep", slept.append)
     store = archive.store
     assert isinstance(store, MemoryStore)
     store.fail = lambda _operation, name: Unreachable("cold storage", "cut") if "/chunks/" in name else None
@@ -184,23 +184,25 @@ def test_a_restored_file_is_read_by_sqlite_as_it_was(archive: Archive, log: Log,
 def test_pages_beyond_the_database_are_corruption(tmp_path: Path) -> None:
     """What verifies and still cannot be: the digest proves who wrote it, not that it makes sense."""
     archive = Archive(MemoryStore(), DATABASE)
-    start = archive.bootstrap(new_run()).state.bookmark
+    start = archive.upload_empty_snapshot(new_run()).snapshot_state.bookmark
     header = ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 0, PAGE_SIZE, 2)
-    archive.upload(start, [encode(header, ChunkPages([3], [bytes(PAGE_SIZE)]))])
+    archive.upload_segment(start, [encode(header, ChunkPages([3], [bytes(PAGE_SIZE)]))])
     held = archive.inspect()
     assert held is not None
     with pytest.raises(Corrupt, match="outside the range 1 to 2"):
-        restore(archive, held.newest.bookmark, RealFileSystem(), tmp_path / "r")
+        restore(archive, held.newest_restore_point.bookmark, RealFileSystem(), tmp_path / "r")
 
 
 def test_a_plan_that_does_not_lead_to_its_goal_gives_no_state(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
-    plan = archive.plan(log.end)
-    short = SegmentChain(plan.chain.start, plan.chain.ranges[:-1], plan.chain.end_key)
+    plan = archive.plan_restore(log.end)
+    short = SegmentChain(
+        plan.segment_chain.start_position, plan.segment_chain.ranges[:-1], plan.segment_chain.end_sort_key
+    )
     with pytest.raises(Corrupt, match="ended at a different bookmark"):
         restore_by_plan(
-            archive, RestorePlan(plan.goal, plan.manifest, short), RealFileSystem(), tmp_path / "r"
+            archive, RestorePlan(plan.target_position, plan.manifest, short), RealFileSystem(), tmp_path / "r"
         )
 
 
@@ -221,19 +223,19 @@ def seven(one: int) -> int:
 def test_a_file_that_is_not_of_its_state_s_size_is_refused(log: Log, tmp_path: Path) -> None:
     source = image_source(log, 5)
     (tmp_path / "r").write_bytes(source.image)
-    with FilePages(tmp_path / "r", source.state) as pages:
-        assert pages.read(1, 3) == source.read(1, 3)
+    with FilePageSource(tmp_path / "r", source.snapshot_state) as pages:
+        assert pages.try_read_on_calling_thread(1, 3) == source.try_read_on_calling_thread(1, 3)
     (tmp_path / "r").write_bytes(source.image[:-1])
     with pytest.raises(Corrupt, match="not"):
-        FilePages(tmp_path / "r", source.state)
+        FilePageSource(tmp_path / "r", source.snapshot_state)
 
 
 def test_a_snapshot_can_be_made_of_a_restored_file(archive: Archive, log: Log, tmp_path: Path) -> None:
     """So snapshots need nothing of the writer: cold storage makes them out of itself."""
     state = restore(archive, log.position(10), RealFileSystem(), tmp_path / "r")
-    with FilePages(tmp_path / "r", state) as pages:
-        made = archive.snapshot(pages, new_run())
-    assert made.state == state
+    with FilePageSource(tmp_path / "r", state) as pages:
+        made = archive.upload_snapshot(pages, new_run())
+    assert made.snapshot_state == state
     assert restored(archive, log.end, tmp_path / "again") == log.image
 
 
@@ -241,15 +243,15 @@ def test_a_snapshot_can_be_made_of_a_restored_file(archive: Archive, log: Log, t
 
 
 def test_a_past_is_built_once_and_then_found(archive: Archive, log: Log, tmp_path: Path) -> None:
-    past = PastStateCache(tmp_path / "past", RealFileSystem(), lambda: 1000.0)
-    path = past.file(archive, log.position(6))
+    past = TimeTravelFileCache(tmp_path / "past", RealFileSystem(), lambda: 1000.0)
+    path = past.get_or_restore_file(archive, log.position(6))
     assert path.read_bytes() == log.entries[5].image
     store = archive.store
     assert isinstance(store, MemoryStore)
     store.fail = lambda _operation, _name: Unreachable("cold storage", "cut")
-    assert past.file(archive, log.position(6)) == path
+    assert past.get_or_restore_file(archive, log.position(6)) == path
     with pytest.raises(Unreachable):
-        past.file(archive, log.position(7))
+        past.get_or_restore_file(archive, log.position(7))
 
 
 def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
@@ -257,15 +259,15 @@ def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
 ) -> None:
     now = [1000.0]
     size = sum(len(log.entries[count - 1].image) for count in (3, 4))
-    past = PastStateCache(tmp_path / "past", RealFileSystem(), lambda: now[0], size)
+    past = TimeTravelFileCache(tmp_path / "past", RealFileSystem(), lambda: now[0], size)
     paths: dict[int, Path] = {}
     for count in (3, 4, 3, 2):
         now[0] += 1
-        paths[count] = past.file(archive, log.position(count))
+        paths[count] = past.get_or_restore_file(archive, log.position(count))
     assert paths[3].exists()
     assert not paths[4].exists()
-    tiny = PastStateCache(tmp_path / "past", RealFileSystem(), lambda: now[0], 1)
-    assert tiny.file(archive, log.position(5)).exists(), "what was asked for stays"
+    tiny = TimeTravelFileCache(tmp_path / "past", RealFileSystem(), lambda: now[0], 1)
+    assert tiny.get_or_restore_file(archive, log.position(5)).exists(), "what was asked for stays"
     assert len(os.listdir(tmp_path / "past")) == 1
     remove_restored_files(tmp_path / "past", "another")
     assert len(os.listdir(tmp_path / "past")) == 1
@@ -283,30 +285,32 @@ def test_states_that_nobody_reads_free_space_for_the_one_that_is_asked_for(
 
     size = max(len(log.entries[count - 1].image) for count in (3, 4))
     disk, now = Disk(size + 4 * PAGE_SIZE), [1000.0]
-    past = PastStateCache(tmp_path / "past", disk, lambda: now[0])
-    past.file(archive, log.position(3))
+    past = TimeTravelFileCache(tmp_path / "past", disk, lambda: now[0])
+    past.get_or_restore_file(archive, log.position(3))
     with pytest.raises(StorageFull):
-        past.file(archive, log.position(4))
+        past.get_or_restore_file(archive, log.position(4))
     now[0] += 100.0
-    assert past.file(archive, log.position(4)).read_bytes() == log.entries[3].image
+    assert past.get_or_restore_file(archive, log.position(4)).read_bytes() == log.entries[3].image
     disk.room = 0
     with pytest.raises(StorageFull):
-        past.file(archive, log.position(12))
+        past.get_or_restore_file(archive, log.position(12))
 
 
 def test_what_was_left_half_built_goes_and_is_never_handed_out(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
     now = 10_000.0
-    past = PastStateCache(tmp_path / "past", RealFileSystem(), lambda: now)
+    past = TimeTravelFileCache(tmp_path / "past", RealFileSystem(), lambda: now)
     with pytest.raises(StorageFull):
-        PastStateCache(tmp_path / "past", Failing("fdatasync"), lambda: now).file(archive, log.position(6))
+        TimeTravelFileCache(tmp_path / "past", Failing("fdatasync"), lambda: now).get_or_restore_file(
+            archive, log.position(6)
+        )
     assert os.listdir(tmp_path / "past") == []
-    for name, age in (("old", COLD_LEFTOVER_SECONDS + 1), ("young", 1.0)):
+    for name, age in (("old", COLD_TEMP_FILE_EXPIRY_SECONDS + 1), ("young", 1.0)):
         leftover = tmp_path / "past" / f"{name}.making"
         leftover.write_bytes(b"half")
         os.utime(leftover, (now - age, now - age))
-    assert integrity(past.file(archive, log.position(6))) == "ok"
+    assert integrity(past.get_or_restore_file(archive, log.position(6))) == "ok"
     assert (tmp_path / "past" / "young.making").exists()
     assert not (tmp_path / "past" / "old.making").exists()
 
@@ -316,20 +320,22 @@ def test_a_copy_that_may_hold_more_than_cold_storage_goes_on_from_what_it_has(
 ) -> None:
     archive = begun()
     upload(archive, log, [3, 5])
-    directory = DatabaseDirectory.claim(tmp_path / "copy", 0)
-    generation = catch_up_to(archive, DatabaseGeneration.begin(directory, DATABASE), log.position(3))
-    generation.set_goal_position(log.end)
+    directory = DatabaseDirectory.create_and_lock(tmp_path / "copy", 0)
+    generation = catch_up_to(
+        archive, DatabaseFileGeneration.create_from_previous(directory, DATABASE), log.position(3)
+    )
+    generation.set_replay_target_position(log.end)
     assert catch_up(archive, generation) is generation
-    assert (generation.applied, generation.goal) == (log.position(5), log.end)
-    directory.release()
+    assert (generation.applied_position, generation.replay_target_position) == (log.position(5), log.end)
+    directory.unlock()
 
 
 def test_another_database_s_bookmark_gives_no_file(archive: Archive, log: Log, tmp_path: Path) -> None:
-    past = PastStateCache(tmp_path / "past", RealFileSystem(), lambda: 1000.0)
-    past.file(archive, log.position(6))
+    past = TimeTravelFileCache(tmp_path / "past", RealFileSystem(), lambda: 1000.0)
+    past.get_or_restore_file(archive, log.position(6))
     other = Archive(archive.store, "07e2")
     with pytest.raises(BookmarkError, match="another database"):
-        past.file(other, log.position(6))
+        past.get_or_restore_file(other, log.position(6))
 
 
 # On real stores
@@ -352,15 +358,20 @@ def test_a_whole_life_on_a_real_store(
     again = Archive(store, DATABASE)
     held = again.inspect()
     assert held is not None
-    assert (held.newest.bookmark, held.problems) == (log.end, ())
+    assert (held.newest_restore_point.bookmark, held.problems) == (log.end, ())
     for count in (1, 5, 6, 7, COUNT):
         assert restored(again, log.position(count), tmp_path / "r") == log.entries[count - 1].image
         assert entry_at_time(again, log.entries[count - 1].time_us, NOW_US).bookmark == log.position(count)
     made = fork(again, "f02c", log.position(9), lambda: 0.0)
-    image = restored(Archive(store, "f02c"), made.state.bookmark, tmp_path / "r")
+    image = restored(Archive(store, "f02c"), made.snapshot_state.bookmark, tmp_path / "r")
     assert image == log.entries[8].image
     swept = RetentionPass(again, store.now).delete_expired()
-    assert (swept.snapshots, swept.segments, swept.snapshot_chunks, swept.problem) == (0, 0, 0, "")
+    assert (
+        swept.deleted_snapshots,
+        swept.deleted_segments,
+        swept.deleted_snapshot_chunks,
+        swept.failure_reason,
+    ) == (0, 0, 0, "")
 
 
 def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archives(
@@ -374,7 +385,7 @@ def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archi
             missing.store.read("databases/x")
         there = Archive(server.open(monkeypatch, seconds=2), DATABASE)
         assert there.inspect() is None
-    for attempt in (there.inspect, lambda: there.bootstrap(new_run())):
+    for attempt in (there.inspect, lambda: there.upload_empty_snapshot(new_run())):
         with pytest.raises(Unreachable):
             attempt()
 

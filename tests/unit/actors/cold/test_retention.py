@@ -26,14 +26,18 @@ from tests.unit.cold_world import (
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState, read_manifest
-from raylite.actors.cold.names import pin_name
+from raylite.actors.cold.names import fork_pin_name
 from raylite.actors.cold.retention import RetentionPass, RetentionResult
 from raylite.actors.cold.snapshot import write_snapshot
 from raylite.actors.cold.timeline import entry_at_time, restorable_range
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
-from raylite.policies.limits import COLD_CLOCK_SKEW_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
+from raylite.policies.limits import (
+    COLD_CLOCK_SKEW_SECONDS,
+    COLD_RETENTION_SECONDS,
+    UNREFERENCED_OBJECT_GRACE_SECONDS,
+)
 
 FORK = "f02cf02c"
 DAYS = 45
@@ -97,19 +101,19 @@ def test_what_is_below_the_newest_snapshot_that_is_old_enough_goes(
     swept = retention(store).delete_expired()
     archive = Archive(store, DATABASE)
     # On day 45 the snapshot of day 15 is 30 days and a bit old; that of day 20 is not.
-    assert swept.kept_from == str(archive.snapshots()[0][0])
-    assert archive.snapshots()[0][0].bookmark == log.position(15 * PER_DAY)
-    assert (swept.snapshots, swept.segments, swept.problem) == (3, 15, "")
+    assert swept.base_snapshot_name == str(archive.list_snapshots()[0][0])
+    assert archive.list_snapshots()[0][0].bookmark == log.position(15 * PER_DAY)
+    assert (swept.deleted_snapshots, swept.deleted_segments, swept.failure_reason) == (3, 15, "")
     assert len(archive.list_segments()) == DAYS - 15
     assert restorable_range(archive).oldest.bookmark == log.position(15 * PER_DAY)
     check_kept(store, log, tmp_path / "r")
     with pytest.raises(BookmarkError):
-        archive.plan(log.position(20))
+        archive.plan_restore(log.position(20))
 
 
 def test_a_second_retention_pass_finds_nothing_and_reads_no_chunk_again(store: MemoryStore) -> None:
     keeper = retention(store)
-    assert keeper.delete_expired().snapshots == 3
+    assert keeper.delete_expired().deleted_snapshots == 3
     reads: list[str] = []
 
     def note(operation: str, name: str) -> None:
@@ -118,9 +122,14 @@ def test_a_second_retention_pass_finds_nothing_and_reads_no_chunk_again(store: M
 
     store.fail = note
     again = RetentionPass(
-        Archive(store, DATABASE), lambda: store.time, checked=keeper.checked
+        Archive(store, DATABASE), lambda: store.time, checked=keeper.verified_snapshot_name
     ).delete_expired()
-    assert (again.snapshots, again.segments, again.snapshot_chunks, again.problem) == (0, 0, 0, "")
+    assert (
+        again.deleted_snapshots,
+        again.deleted_segments,
+        again.deleted_snapshot_chunks,
+        again.failure_reason,
+    ) == (0, 0, 0, "")
     assert reads == []
 
 
@@ -130,13 +139,13 @@ def test_chunks_that_only_old_manifests_named_go_and_shared_ones_stay(
     before = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
     swept = retention(store).delete_expired()
     after = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
-    assert swept.snapshot_chunks == len(before) - len(after) > 0
+    assert swept.deleted_snapshot_chunks == len(before) - len(after) > 0
     assert after == named_chunks(store)
     check_kept(store, log, tmp_path / "r")
 
 
 def named_chunks(store: MemoryStore) -> set[str]:
-    manifests = [read_manifest(store, name) for name, _ in Archive(store, DATABASE).snapshots()]
+    manifests = [read_manifest(store, name) for name, _ in Archive(store, DATABASE).list_snapshots()]
     return {str(chunk.name) for one in manifests for chunk in one.chunks}
 
 
@@ -161,9 +170,9 @@ def test_nothing_goes_while_the_clocks_disagree(store: MemoryStore, off: float) 
     store.settle()
     before = dict(store.objects)
     swept = retention(store, off=off).delete_expired()
-    assert "the clock of cold storage memory differs" in swept.problem
+    assert "the clock of cold storage memory differs" in swept.failure_reason
     assert store.objects == before
-    assert retention(store, off=off * 0.99).delete_expired().snapshots == 3
+    assert retention(store, off=off * 0.99).delete_expired().deleted_snapshots == 3
 
 
 def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
@@ -175,10 +184,10 @@ def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
         "nobody knows yet for how long the clock has been right"
     )
     store.time += DAY
-    assert keeper.delete_expired().snapshots == 3
+    assert keeper.delete_expired().deleted_snapshots == 3
     store.time += 60 * DAY
     for _ in range(3):
-        assert keeper.delete_expired().segments <= 1
+        assert keeper.delete_expired().deleted_segments <= 1
         store.time += DAY / 4
     store.time -= 60 * DAY
     keeper.delete_expired()
@@ -188,7 +197,7 @@ def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
 
 def test_a_retention_shorter_than_the_grace_is_refused(store: MemoryStore) -> None:
     with pytest.raises(ParameterError, match="is shorter than the minimum of 24 hours"):
-        RetentionPass(Archive(store, DATABASE), lambda: store.time, COLD_GRACE_SECONDS - 1)
+        RetentionPass(Archive(store, DATABASE), lambda: store.time, UNREFERENCED_OBJECT_GRACE_SECONDS - 1)
 
 
 def test_a_run_that_is_under_way_keeps_its_chunks(store: MemoryStore) -> None:
@@ -196,8 +205,8 @@ def test_a_run_that_is_under_way_keeps_its_chunks(store: MemoryStore) -> None:
     store.put(name, b"of a run whose manifest is not written yet")
     retention(store).delete_expired()
     assert name in store.objects
-    store.time += COLD_GRACE_SECONDS
-    assert retention(store).delete_expired().snapshot_chunks >= 1
+    store.time += UNREFERENCED_OBJECT_GRACE_SECONDS
+    assert retention(store).delete_expired().deleted_snapshot_chunks >= 1
     assert name not in store.objects
 
 
@@ -205,8 +214,8 @@ def test_a_run_that_is_under_way_keeps_its_chunks(store: MemoryStore) -> None:
 def test_nothing_goes_unless_the_snapshot_that_stays_was_read_whole(store: MemoryStore, kind: str) -> None:
     base = next(
         read_manifest(store, name)
-        for name, one in reversed(Archive(store, DATABASE).snapshots())
-        if one.modified <= store.time - COLD_RETENTION_SECONDS
+        for name, one in reversed(Archive(store, DATABASE).list_snapshots())
+        if one.modified_at <= store.time - COLD_RETENTION_SECONDS
     )
     chunk = str(base.chunks[-1].name)
     if kind == "gone":
@@ -216,29 +225,29 @@ def test_nothing_goes_unless_the_snapshot_that_stays_was_read_whole(store: Memor
     store.settle()
     before = dict(store.objects)
     swept = retention(store).delete_expired()
-    assert swept.corrupt == (chunk,)
-    assert chunk in swept.problem
+    assert swept.corrupt_object_names == (chunk,)
+    assert chunk in swept.failure_reason
     assert store.objects == before
 
 
 def test_nothing_goes_while_the_log_has_a_gap(store: MemoryStore) -> None:
     (name, _) = Archive(store, DATABASE).list_segments()[-3]
-    for manifest, _ in Archive(store, DATABASE).snapshots()[-1:]:
+    for manifest, _ in Archive(store, DATABASE).list_snapshots()[-1:]:
         store.objects.pop(str(manifest))
     store.objects.pop(str(name))
     store.settle()
     before = dict(store.objects)
-    assert "has a gap after" in retention(store).delete_expired().problem
+    assert "has a gap after" in retention(store).delete_expired().failure_reason
     assert store.objects == before
 
 
 def test_a_manifest_that_cannot_be_read_keeps_all_chunks(store: MemoryStore, log: Log) -> None:
     """Nobody knows which it names. Here it is a fork's."""
     made = fork(Archive(store, DATABASE), FORK, log.position(80), lambda: 0.0)
-    store.change(str(made.state.name), b"damaged")
+    store.change(str(made.snapshot_state.name), b"damaged")
     chunks = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
     swept = retention(store).delete_expired()
-    assert swept.corrupt == (str(made.state.name),)
+    assert swept.corrupt_object_names == (str(made.snapshot_state.name),)
     assert {one.name for one in store.list(f"databases/{DATABASE}/chunks")} == chunks
 
 
@@ -251,10 +260,12 @@ def test_a_fork_keeps_what_it_needs_of_its_parent_and_no_more(
     goal = 11 * PER_DAY + 1
     made = fork(Archive(store, DATABASE), FORK, log.position(goal), lambda: 0.0)
     swept = retention(store).delete_expired()
-    assert (swept.snapshots, swept.segments) == (3, 15 - 2)
+    assert (swept.deleted_snapshots, swept.deleted_segments) == (3, 15 - 2)
     path = tmp_path / "r"
     for _ in range(2):
-        assert restored(Archive(store, FORK), made.state.bookmark, path) == log.entries[goal - 1].image
+        assert (
+            restored(Archive(store, FORK), made.snapshot_state.bookmark, path) == log.entries[goal - 1].image
+        )
         store.time += 10 * DAY
         retention(store).delete_expired()
     check_kept(store, log, path, days=10)
@@ -263,34 +274,34 @@ def test_a_fork_keeps_what_it_needs_of_its_parent_and_no_more(
 def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Log, tmp_path: Path) -> None:
     goal = 11 * PER_DAY
     made = fork(Archive(store, DATABASE), FORK, log.position(goal), lambda: 0.0)
-    own = Log(tmp_path / "own", FORK, start=made.state.bookmark, image=log.entries[goal - 1].image)
+    own = Log(tmp_path / "own", FORK, start=made.snapshot_state.bookmark, image=log.entries[goal - 1].image)
     own.run("UPDATE t SET x = 'all is new'")
     archive = Archive(store, FORK)
     upload(archive, own, [1])
     image = own.image
-    snapshot = archive.snapshot(
+    snapshot = archive.upload_snapshot(
         ImagePages(SnapshotState(FORK, own.end, own.time_us, len(image) // PAGE_SIZE), image), new_run()
     )
-    assert snapshot.ancestor_ids == set()
+    assert snapshot.ancestor_database_ids == set()
     store.time += COLD_RETENTION_SECONDS + DAY
-    assert retention(store, FORK).delete_expired().snapshots == 1
-    assert pin_name(DATABASE, FORK) in store.objects
+    assert retention(store, FORK).delete_expired().deleted_snapshots == 1
+    assert fork_pin_name(DATABASE, FORK) in store.objects
     swept = retention(store).delete_expired()
-    assert pin_name(DATABASE, FORK) not in store.objects
-    assert swept.snapshot_chunks > 0
+    assert fork_pin_name(DATABASE, FORK) not in store.objects
+    assert swept.deleted_snapshot_chunks > 0
     assert {one.name for one in store.list(f"databases/{DATABASE}/chunks")} == named_chunks(store)
     assert restored(archive, own.end, tmp_path / "r") == image
     own.close()
 
 
 def test_while_a_fork_is_made_nothing_that_it_may_need_goes(store: MemoryStore) -> None:
-    store.put(pin_name(DATABASE, FORK), b"pin")
+    store.put(fork_pin_name(DATABASE, FORK), b"pin")
     kept = {one.name for kind in ("chunks", "log") for one in store.list(f"databases/{DATABASE}/{kind}")}
-    assert retention(store).delete_expired().segments == 0
+    assert retention(store).delete_expired().deleted_segments == 0
     assert kept <= set(store.objects)
-    store.time += COLD_GRACE_SECONDS
-    assert retention(store).delete_expired().segments > 0, "nobody makes it any more"
-    assert pin_name(DATABASE, FORK) not in store.objects
+    store.time += UNREFERENCED_OBJECT_GRACE_SECONDS
+    assert retention(store).delete_expired().deleted_segments > 0, "nobody makes it any more"
+    assert fork_pin_name(DATABASE, FORK) not in store.objects
 
 
 @pytest.mark.parametrize("outer", ["sweep", "fork"])
@@ -307,7 +318,7 @@ def test_a_retention_pass_and_a_fork_at_once_leave_a_whole_fork_or_none(
         )
         begun = run_within(store, *((sweep, branch) if outer == "sweep" else (branch, sweep)), at)
         if made.pop():
-            (name, _) = Archive(store, FORK).snapshots()[0]
+            (name, _) = Archive(store, FORK).list_snapshots()[0]
             image = restored(Archive(store, FORK), name.bookmark, tmp_path / "r")
             assert image == log.entries[goal - 1].image, f"before call {at}"
         assert restored(Archive(store, DATABASE), log.end, tmp_path / "r") == log.image
@@ -336,19 +347,19 @@ def test_a_fork_of_a_fork_that_is_made_during_a_retention_pass_keeps_what_its_pa
     """Between the sweep's look at the pins and its look at the fork's manifests, that fork is forked and moves on."""
     goal = 11 * PER_DAY
     made = fork(Archive(store, DATABASE), FORK, log.position(goal), lambda: 0.0)
-    store.time += COLD_GRACE_SECONDS + 1
+    store.time += UNREFERENCED_OBJECT_GRACE_SECONDS + 1
 
     def move_on(operation: str, name: str) -> None:
         if (operation, name) == ("list", f"databases/{FORK}/snapshots"):
             store.fail = lambda _operation, _name: None
-            fork(Archive(store, FORK), "5ec0", made.state.bookmark, lambda: 0.0)
-            state = SnapshotState(FORK, Bookmark(1, 2, made.state.bookmark.history, bytes(12)), 0, 1)
+            fork(Archive(store, FORK), "5ec0", made.snapshot_state.bookmark, lambda: 0.0)
+            state = SnapshotState(FORK, Bookmark(1, 2, made.snapshot_state.bookmark.history, bytes(12)), 0, 1)
             write_snapshot(store, ImagePages(state, EMPTY_DATABASE), None, new_run())
-            store.delete(str(made.state.name))
+            store.delete(str(made.snapshot_state.name))
 
     store.fail = move_on
     retention(store).delete_expired()
-    (name, _) = Archive(store, "5ec0").snapshots()[0]
+    (name, _) = Archive(store, "5ec0").list_snapshots()[0]
     image = restored(Archive(store, "5ec0"), name.bookmark, tmp_path / "r")
     assert image == log.entries[goal - 1].image
 

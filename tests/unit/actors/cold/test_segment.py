@@ -17,14 +17,14 @@ from raylite.actors.cold.names import (
     SegmentName,
     SnapshotChunkName,
     SnapshotName,
-    entry_prefix,
-    folder,
-    pin_name,
+    archive_folder,
+    fork_pin_name,
+    listing_start_key,
 )
 from raylite.actors.cold.segment import MAGIC, EncodedSegment, SegmentIndex, decode_segment, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode, parse_chunks_metadata
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, ParameterError, UnsupportedVersion
 
 _DIGESTS = st.binary(min_size=12, max_size=12)
@@ -32,7 +32,7 @@ bookmarks = st.builds(
     Bookmark,
     st.integers(0, 2**32 - 1),
     st.integers(0, 2**64 - 1),
-    st.just(origin(DATABASE).history),
+    st.just(initial_bookmark(DATABASE).history),
     _DIGESTS,
 )
 
@@ -45,7 +45,7 @@ def chunk(epoch: int, sequence: int, number: int, *, last: bool, time_us: int, p
 @st.composite
 def stretches(draw: st.DrawFn) -> tuple[Bookmark, list[bytes]]:
     """Pieces that follow a place, which may be inside an entry; the last entry may not be whole."""
-    start = origin(DATABASE)
+    start = initial_bookmark(DATABASE)
     epoch, sequence, number, time_us = draw(st.integers(1, 5)), draw(st.integers(0, 9)), 0, 0
     after = Bookmark(epoch, sequence, start.history, draw(_DIGESTS))
     whole = True
@@ -96,12 +96,12 @@ def test_a_reader_begins_and_ends_anywhere_and_reads_no_more_than_that(
     end = data.draw(st.integers(first, len(chunks)))
     positions = [after, *(one.position for one in segment.index.log_chunks)]
     reader = SegmentReader(store)
-    assert list(reader.log_chunks(segment.name, positions[first], positions[end])) == chunks[first:end]
+    assert list(reader.read_log_chunks(segment.name, positions[first], positions[end])) == chunks[first:end]
     assert reader.read_index(segment.name) == segment.index
     assert store.read_bytes <= len(segment.data) + (64 << 10)
     if first < end:
         with pytest.raises(Corrupt):
-            list(reader.log_chunks(segment.name, positions[end], positions[first]))
+            list(reader.read_log_chunks(segment.name, positions[end], positions[first]))
 
 
 def test_a_reader_of_the_end_leaves_the_beginning_where_it_is(tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ def test_a_reader_of_the_end_leaves_the_beginning_where_it_is(tmp_path: Path) ->
     log.close()
     store = MemoryStore()
     store.put(str(segment.name), segment.data)
-    found = list(SegmentReader(store).log_chunks(segment.name, log.entries[-2].position, log.end))
+    found = list(SegmentReader(store).read_log_chunks(segment.name, log.entries[-2].position, log.end))
     assert found == list(log.entries[-1].chunks)
     assert store.read_bytes < 1_000_000 < len(segment.data) / 5
 
@@ -156,14 +156,20 @@ def read_all(name: SegmentName, data: bytes) -> list[bytes] | None:
     store = MemoryStore()
     store.put(str(name), data)
     try:
-        return list(SegmentReader(store).log_chunks(name, name.after, name.last))
+        return list(SegmentReader(store).read_log_chunks(name, name.after_position, name.last_position))
     except Corrupt:
         return None
 
 
 def test_a_segment_under_another_name_is_corruption(small: tuple[EncodedSegment, list[bytes]]) -> None:
     segment, _ = small
-    other = SegmentName(DATABASE, segment.name.after, segment.name.last, segment.name.last_us + 1, True)
+    other = SegmentName(
+        DATABASE,
+        segment.name.after_position,
+        segment.name.last_position,
+        segment.name.last_timestamp_us + 1,
+        True,
+    )
     store = MemoryStore()
     store.put(str(other), segment.data)
     for read in (SegmentReader(store).read_index, SegmentReader(store).verify):
@@ -179,7 +185,18 @@ def test_contents_that_lie_are_found_out_although_their_checksums_fit(
     segment, chunks = small
     contents = segment.index
     index = data.draw(st.integers(0, len(contents.log_chunks) - 1))
-    field = data.draw(st.sampled_from(["number", "time_us", "database_pages", "block", "offset", "size"]))
+    field = data.draw(
+        st.sampled_from(
+            [
+                "index_in_entry",
+                "time_us",
+                "database_page_count",
+                "block_index",
+                "offset_in_block",
+                "size_bytes",
+            ]
+        )
+    )
     change = {field: data.draw(st.integers(-2, 2**40))}
     entry = msgspec.structs.replace(contents.log_chunks[index], **change)
     entries = (*contents.log_chunks[:index], entry, *contents.log_chunks[index + 1 :])
@@ -221,7 +238,7 @@ def test_chunk_of_a_later_version_is_not_taken_for_corruption():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylite.actors.core.chunk.VERSION", 9)
         later = encode_segment(
-            DATABASE, origin(DATABASE), [b"\x09" + chunk(1, 1, 0, last=True, time_us=1)[1:]]
+            DATABASE, initial_bookmark(DATABASE), [b"\x09" + chunk(1, 1, 0, last=True, time_us=1)[1:]]
         )
     with pytest.raises(UnsupportedVersion, match="version 9"):
         decode_segment(later.data, "here")
@@ -249,7 +266,7 @@ def test_names_of_segments_are_read_as_they_were_written(
 def test_names_sort_as_history_does(one: Bookmark, other: Bookmark) -> None:
     first, second = (str(SnapshotName(DATABASE, position, 7)) for position in (one, other))
     assert (first < second) == (one < other) or one == other
-    prefix = f"{folder(DATABASE)}/snapshots/{entry_prefix(one)}"
+    prefix = f"{archive_folder(DATABASE)}/snapshots/{listing_start_key(one)}"
     assert prefix < first
     if (other.epoch, other.sequence) < (one.epoch, one.sequence):
         assert second < prefix
@@ -266,9 +283,9 @@ def test_other_texts_are_no_names(text: str) -> None:
 @pytest.mark.parametrize("database_id", ["", "a/b", "..", "a b", "x" * 129, "ü"])
 def test_an_id_that_would_leave_its_folder_is_refused(database_id: str) -> None:
     with pytest.raises(ParameterError):
-        folder(database_id)
+        archive_folder(database_id)
     with pytest.raises(ParameterError):
-        pin_name(DATABASE, database_id)
+        fork_pin_name(DATABASE, database_id)
 
 
 def test_a_chunk_has_a_run_and_a_digest() -> None:

@@ -14,8 +14,14 @@ from tests.unit.cold_world import MemoryStore
 from tests.unit.s3_server import Server
 
 from raylite.actors.cold.folder_store import FolderStore, FsyncCalls, open_store
-from raylite.actors.cold.marker import OwnerMarker, check, claim, read, take_over
-from raylite.actors.cold.object_store import DeadlineRunner, translate_error
+from raylite.actors.cold.marker import (
+    OwnerMarker,
+    check_store_owner,
+    claim_store,
+    read_store_owner,
+    take_over_store,
+)
+from raylite.actors.cold.object_store import TimeoutCallRunner, translate_error
 from raylite.actors.cold.store import Store, fetch_range
 from raylite.policies.errors import (
     Corrupt,
@@ -26,7 +32,7 @@ from raylite.policies.errors import (
     StorageFull,
     Unreachable,
 )
-from raylite.policies.limits import COLD_LEFTOVER_SECONDS
+from raylite.policies.limits import COLD_TEMP_FILE_EXPIRY_SECONDS
 
 
 @pytest.fixture(params=["memory", "folder", "s3"])
@@ -89,7 +95,7 @@ def test_the_store_has_a_clock_which_is_that_of_its_objects(store: Store) -> Non
     store.put("a/one", b"")
     after = store.now()
     (one,) = store.list("a")
-    assert before - 1 <= one.modified <= after + 1
+    assert before - 1 <= one.modified_at <= after + 1
     assert store.list("clock") == [], "what it was read by is gone again"
 
 
@@ -121,30 +127,30 @@ def test_of_many_that_write_one_name_each_finds_the_same_object(store: Store) ->
 
 def test_a_store_belongs_to_one_system_and_each_node_looks_whether_it_sees_it(store: Store) -> None:
     with pytest.raises(Unreachable, match="is not shared with this node"):
-        check(store, "mine")
-    claim(store, OwnerMarker("mine", "registry"))
-    claim(store, OwnerMarker("mine", "another"))
-    check(store, "mine")
-    assert read(store) == OwnerMarker("mine", "registry")
+        check_store_owner(store, "mine")
+    claim_store(store, OwnerMarker("mine", "registry"))
+    claim_store(store, OwnerMarker("mine", "another"))
+    check_store_owner(store, "mine")
+    assert read_store_owner(store) == OwnerMarker("mine", "registry")
     with pytest.raises(ForeignDirectory, match="belongs to system mine"):
-        check(store, "other")
+        check_store_owner(store, "other")
     with pytest.raises(ForeignDirectory, match="belongs to system mine"):
-        claim(store, OwnerMarker("other"))
+        claim_store(store, OwnerMarker("other"))
 
 
 def test_one_system_comes_after_another_and_the_last_one_s_it_is(store: Store) -> None:
-    claim(store, OwnerMarker("first", "registry"))
+    claim_store(store, OwnerMarker("first", "registry"))
     for _ in range(2):
-        take_over(store, OwnerMarker("second", "registry"), "first")
+        take_over_store(store, OwnerMarker("second", "registry"), "first")
     for late in ("first", "third"):
         with pytest.raises(ForeignDirectory, match="belongs to system second"):
-            take_over(store, OwnerMarker(late), "first")
-    take_over(store, OwnerMarker("third", "registry"), "second")
-    check(store, "third")
+            take_over_store(store, OwnerMarker(late), "first")
+    take_over_store(store, OwnerMarker("third", "registry"), "second")
+    check_store_owner(store, "third")
     with pytest.raises(ForeignDirectory, match="belongs to system third"):
-        check(store, "first")
+        check_store_owner(store, "first")
     with pytest.raises(ForeignDirectory, match="belongs to system third"):
-        claim(store, OwnerMarker("first"))
+        claim_store(store, OwnerMarker("first"))
 
 
 # The folder
@@ -157,13 +163,13 @@ class Recorded(FsyncCalls):
         self.root, self.fails, self.error = root, fails, error
         self.seen: list[tuple[str, str, bool]] = []
 
-    def file(self, path: Path) -> None:
+    def fsync_file(self, path: Path) -> None:
         self._note("file", path)
-        super().file(path)
+        super().fsync_file(path)
 
-    def folder(self, path: Path) -> None:
+    def fsync_folder(self, path: Path) -> None:
         self._note("folder", path)
-        super().folder(path)
+        super().fsync_folder(path)
 
     def _note(self, kind: str, path: Path) -> None:
         where = "tmp" if path.parent == self.root / "tmp" else str(path.relative_to(self.root))
@@ -216,7 +222,7 @@ def test_a_name_whose_folder_does_not_sync_is_taken_back_but_not_that_of_others(
 def test_nothing_is_believed_of_a_folder_without_its_marker_nor_written_there(tmp_path: Path) -> None:
     """As when a disk is unmounted: its folder is an empty one then."""
     store, away = open_store(str(tmp_path / "cold")), tmp_path / "away"
-    claim(store, OwnerMarker("mine"))
+    claim_store(store, OwnerMarker("mine"))
     store.put("a/one", b"data")
     (tmp_path / "cold").rename(away)
     (tmp_path / "cold").mkdir()
@@ -243,7 +249,7 @@ def test_a_full_disk_is_said_to_be_full(tmp_path: Path) -> None:
 
 def test_what_was_left_half_made_is_not_listed_and_is_removed_when_it_is_old(tmp_path: Path) -> None:
     FolderStore(tmp_path).put("a/b/one", b"data")
-    for name, age in (("old", COLD_LEFTOVER_SECONDS + 60), ("young", 60.0)):
+    for name, age in (("old", COLD_TEMP_FILE_EXPIRY_SECONDS + 60), ("young", 60.0)):
         path = tmp_path / "tmp" / name
         path.write_bytes(b"half")
         os.utime(path, (time.time() - age, time.time() - age))
@@ -291,7 +297,7 @@ def test_an_error_says_whether_the_store_is_full_refuses_or_is_not_there(
 
 
 def test_a_call_that_hangs_ends_by_its_deadline_and_many_such_end_at_once() -> None:
-    calls = DeadlineRunner("cold storage", max_hanging=2)
+    calls = TimeoutCallRunner("cold storage", max_hanging=2)
     released = threading.Event()
     for _ in range(2):
         with pytest.raises(Unreachable, match=r"no response within 0\.01 s"):
@@ -302,7 +308,7 @@ def test_a_call_that_hangs_ends_by_its_deadline_and_many_such_end_at_once() -> N
     assert within(10, lambda: answers(calls)), "calls that came back count no more"
 
 
-def answers(calls: DeadlineRunner) -> bool:
+def answers(calls: TimeoutCallRunner) -> bool:
     try:
         return calls.run(lambda: True, 30)
     except Unreachable:
@@ -320,14 +326,14 @@ def within(seconds: float, holds: object) -> bool:
 
 
 def test_a_call_gives_back_what_came_of_it() -> None:
-    calls = DeadlineRunner("cold storage")
+    calls = TimeoutCallRunner("cold storage")
     assert calls.run(lambda: 7, 30) == 7
     with pytest.raises(ValueError, match="nothing"):
         calls.run(lambda: int("nothing"), 30)
 
 
 def test_calls_reuse_their_threads() -> None:
-    calls, seen = DeadlineRunner("cold storage"), set[threading.Thread]()
+    calls, seen = TimeoutCallRunner("cold storage"), set[threading.Thread]()
 
     def is_reused() -> bool:
         thread = calls.run(threading.current_thread, 30)

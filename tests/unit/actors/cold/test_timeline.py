@@ -81,7 +81,7 @@ def test_an_hour_has_all_that_makes_it_hard(hour: Hour) -> None:
     times = [one.time_us for one in hour.log.entries]
     assert times[-1] - times[0] > 1200 * 1_000_000
     assert len(set(times)) < len(times), "some entries have the same time"
-    assert len(hour.archive.snapshots()) > 3
+    assert len(hour.archive.list_snapshots()) > 3
     assert len(hour.archive.list_segments()) > 10
     assert len({one.position.epoch for one in hour.log.entries}) > 1
 
@@ -128,7 +128,7 @@ def test_below_the_oldest_snapshot_nothing_is_found(hour: Hour) -> None:
     store = hour.archive.store
     assert isinstance(store, MemoryStore)
     kept = Archive(store.copy(), DATABASE)
-    snapshots = kept.snapshots()
+    snapshots = kept.list_snapshots()
     for name, _ in snapshots[:2]:
         kept.store.delete(str(name))
     oldest = snapshots[2][0]

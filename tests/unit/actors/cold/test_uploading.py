@@ -15,11 +15,11 @@ from tests.unit.cold_world import DATABASE, Log, MemoryStore, begun, restored
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName
-from raylite.actors.cold.upload_schedule import InspectArchive, UploadSchedule, UploadSegment
+from raylite.actors.cold.upload_schedule import InspectArchiveAction, UploadSchedule, UploadSegmentAction
 from raylite.actors.cold.uploader import Uploader, chunks_before_clock_regression
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import EntryWriter
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.limits import (
     COLD_LONGEST_RETRY_SECONDS,
@@ -30,7 +30,7 @@ from raylite.policies.limits import (
 )
 
 T = TypeVar("T")
-START = origin(DATABASE)
+START = initial_bookmark(DATABASE)
 
 
 def position(sequence: int) -> Bookmark:
@@ -40,8 +40,8 @@ def position(sequence: int) -> Bookmark:
 def looked() -> UploadSchedule:
     """Uploads of a database of which nothing waits."""
     core = UploadSchedule()
-    assert core.begin(0.0) == InspectArchive()
-    core.on_inspected(position(5), position(5), 0, 0.0)
+    assert core.begin_attempt(0.0) == InspectArchiveAction()
+    core.on_archive_inspected(position(5), position(5), 0, 0.0)
     return core
 
 
@@ -50,102 +50,108 @@ def looked() -> UploadSchedule:
 
 def test_first_it_finds_out_what_is_archived() -> None:
     core = UploadSchedule()
-    core.committed(10, 0.0)
-    assert core.begin(0.0) == InspectArchive()
-    assert core.begin(100.0) is None, "one attempt at a time"
-    core.on_inspected(position(5), position(5), 10, 0.0)
-    assert core.archived == position(5)
+    core.on_bytes_committed(10, 0.0)
+    assert core.begin_attempt(0.0) == InspectArchiveAction()
+    assert core.begin_attempt(100.0) is None, "one attempt at a time"
+    core.on_archive_inspected(position(5), position(5), 10, 0.0)
+    assert core.archived_position == position(5)
 
 
 def test_little_waits_for_its_time_and_much_for_nothing() -> None:
     core = looked()
     assert core.next_attempt_at() is None
-    core.committed(10, 3.0)
-    core.committed(10, 9.0)
-    assert core.begin(2.9 + COLD_SEGMENT_SECONDS) is None
-    assert core.begin(3.0 + COLD_SEGMENT_SECONDS) == UploadSegment(position(5), COLD_SEGMENT_BYTES)
-    core.uploaded(position(7), position(7), 20, drained=True)
-    core.committed(COLD_SEGMENT_BYTES, 20.0)
-    assert core.begin(20.0) == UploadSegment(position(7), COLD_SEGMENT_BYTES)
+    core.on_bytes_committed(10, 3.0)
+    core.on_bytes_committed(10, 9.0)
+    assert core.begin_attempt(2.9 + COLD_SEGMENT_SECONDS) is None
+    assert core.begin_attempt(3.0 + COLD_SEGMENT_SECONDS) == UploadSegmentAction(
+        position(5), COLD_SEGMENT_BYTES
+    )
+    core.on_segment_uploaded(position(7), position(7), 20, drained=True)
+    core.on_bytes_committed(COLD_SEGMENT_BYTES, 20.0)
+    assert core.begin_attempt(20.0) == UploadSegmentAction(position(7), COLD_SEGMENT_BYTES)
 
 
 def test_what_comes_during_an_upload_waits_from_then_on() -> None:
     core = looked()
-    core.committed(10, 0.0)
-    core.begin(10.0)
-    core.committed(30, 12.0)
-    core.uploaded(position(6), position(6), 10, drained=True)
-    assert core.state(13.0).waiting_bytes == 30
-    assert core.state(13.0).waiting_seconds == 1.0
+    core.on_bytes_committed(10, 0.0)
+    core.begin_attempt(10.0)
+    core.on_bytes_committed(30, 12.0)
+    core.on_segment_uploaded(position(6), position(6), 10, drained=True)
+    assert core.state(13.0).pending_upload_bytes == 30
+    assert core.state(13.0).oldest_pending_seconds == 1.0
     assert core.next_attempt_at() == 12.0 + COLD_SEGMENT_SECONDS
 
 
 def test_what_an_upload_did_not_take_is_due_at_once() -> None:
     core = looked()
-    core.committed(COLD_SEGMENT_BYTES + 10, 0.0)
-    core.begin(20.0)
-    core.uploaded(position(6), None, COLD_SEGMENT_BYTES, drained=False)
-    assert core.archived == position(5), "no entry is whole yet"
-    assert core.begin(20.0) == UploadSegment(position(6), COLD_SEGMENT_BYTES)
-    assert core.state(20.0).waiting_bytes == 10
+    core.on_bytes_committed(COLD_SEGMENT_BYTES + 10, 0.0)
+    core.begin_attempt(20.0)
+    core.on_segment_uploaded(position(6), None, COLD_SEGMENT_BYTES, drained=False)
+    assert core.archived_position == position(5), "no entry is whole yet"
+    assert core.begin_attempt(20.0) == UploadSegmentAction(position(6), COLD_SEGMENT_BYTES)
+    assert core.state(20.0).pending_upload_bytes == 10
 
 
 def test_a_miscount_is_mended_when_nothing_more_is_there() -> None:
     core = looked()
-    core.committed(1000, 0.0)
-    core.begin(10.0)
-    core.uploaded(position(6), position(6), 100, drained=True)
-    assert core.state(10.0).waiting_bytes == 0
+    core.on_bytes_committed(1000, 0.0)
+    core.begin_attempt(10.0)
+    core.on_segment_uploaded(position(6), position(6), 100, drained=True)
+    assert core.state(10.0).pending_upload_bytes == 0
     assert core.next_attempt_at() is None
 
 
 def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() -> None:
     core = looked()
-    core.committed(10, 0.0)
+    core.on_bytes_committed(10, 0.0)
     now, waits = 10.0, list[float]()
     for number in range(12):
-        assert core.begin(now) is not None
-        core.failed("the disk is on fire", now, 1.0)
-        assert core.state(now).problem == "the disk is on fire"
+        assert core.begin_attempt(now) is not None
+        core.on_attempt_failed("the disk is on fire", now, 1.0)
+        assert core.state(now).failure_reason == "the disk is on fire"
         at = core.next_attempt_at()
         assert at is not None
         waits.append(at - now)
         now = at
         if number % 2:
-            assert core.begin(now) == InspectArchive(), "the failed attempt may have left something"
-            core.on_inspected(position(5), position(5), 10, now)
+            assert core.begin_attempt(now) == InspectArchiveAction(), (
+                "the failed attempt may have left something"
+            )
+            core.on_archive_inspected(position(5), position(5), 10, now)
     assert waits[:4] == [COLD_RETRY_SECONDS * 2**n for n in range(4)]
     assert waits[-1] == COLD_LONGEST_RETRY_SECONDS
-    assert core.begin(now) == UploadSegment(position(5), COLD_SEGMENT_BYTES // 4), "less may arrive in time"
-    assert core.state(now).problem == "the disk is on fire", "it answers, but it has taken nothing yet"
-    core.uploaded(position(6), position(6), 10, drained=True)
-    assert core.state(now).problem == ""
+    assert core.begin_attempt(now) == UploadSegmentAction(position(5), COLD_SEGMENT_BYTES // 4), (
+        "less may arrive in time"
+    )
+    assert core.state(now).failure_reason == "the disk is on fire", "it answers, but it has taken nothing yet"
+    core.on_segment_uploaded(position(6), position(6), 10, drained=True)
+    assert core.state(now).failure_reason == ""
 
 
 def test_a_store_that_fails_stops_writes_only_above_the_bound() -> None:
     core = looked()
-    core.committed(COLD_WAITING_BYTES, 0.0)
-    core.begin(0.0)
-    core.failed("no route", 0.0, 0.0)
-    assert core.refusal is None
-    core.committed(1, 1.0)
-    assert "no route" in str(core.refusal)
-    core.begin(100.0)
-    core.on_inspected(position(9), position(9), 0, 100.0)
-    core.begin(100.0)
-    core.uploaded(position(10), position(10), 2, drained=True)
-    assert core.refusal is None
+    core.on_bytes_committed(COLD_WAITING_BYTES, 0.0)
+    core.begin_attempt(0.0)
+    core.on_attempt_failed("no route", 0.0, 0.0)
+    assert core.backpressure_error is None
+    core.on_bytes_committed(1, 1.0)
+    assert "no route" in str(core.backpressure_error)
+    core.begin_attempt(100.0)
+    core.on_archive_inspected(position(9), position(9), 0, 100.0)
+    core.begin_attempt(100.0)
+    core.on_segment_uploaded(position(10), position(10), 2, drained=True)
+    assert core.backpressure_error is None
 
 
 def test_in_a_hurry_little_is_uploaded_at_once_and_then_no_more() -> None:
     core = looked()
-    core.committed(1, 0.0)
-    core.expedite(position(6))
-    assert core.begin(0.0) is not None
-    core.committed(1, 0.0)
-    core.uploaded(position(6), position(6), 1, drained=True)
+    core.on_bytes_committed(1, 0.0)
+    core.expedite_upload(position(6))
+    assert core.begin_attempt(0.0) is not None
+    core.on_bytes_committed(1, 0.0)
+    core.on_segment_uploaded(position(6), position(6), 1, drained=True)
     assert core.next_attempt_at() == COLD_SEGMENT_SECONDS
-    core.expedite(position(6))
+    core.expedite_upload(position(6))
     assert core.next_attempt_at() == COLD_SEGMENT_SECONDS, "that is held already"
 
 
@@ -159,30 +165,30 @@ def test_nothing_waits_much_longer_than_it_may_while_the_store_works(steps: list
         match what:
             case "write":
                 log.append((now, number))
-                core.committed(number, now)
+                core.on_bytes_committed(number, now)
             case "time":
                 now += number / (4 << 20)
             case _ if took:
                 if what == "fail":
-                    core.failed("failed", now, 0.5)
+                    core.on_attempt_failed("failed", now, 0.5)
                 else:
                     sequence += 1
                     done, log = log[:took], log[took:]
-                    core.uploaded(
+                    core.on_segment_uploaded(
                         position(sequence), position(sequence), sum(n for _, n in done), drained=True
                     )
                 took = 0
             case _:
                 pass
-        if not took and (todo := core.begin(now)):
-            if isinstance(todo, InspectArchive):
-                core.on_inspected(position(sequence), position(sequence), sum(n for _, n in log), now)
+        if not took and (todo := core.begin_attempt(now)):
+            if isinstance(todo, InspectArchiveAction):
+                core.on_archive_inspected(position(sequence), position(sequence), sum(n for _, n in log), now)
             else:
                 took = len(log)
                 if not log:
-                    core.uploaded(todo.after, None, 0, drained=True)
-        if not core.state(now).problem and not took:
-            assert core.waiting_bytes == sum(n for _, n in log)
+                    core.on_segment_uploaded(todo.after_position, None, 0, drained=True)
+        if not core.state(now).failure_reason and not took:
+            assert core.pending_upload_bytes == sum(n for _, n in log)
             at = core.next_attempt_at()
             assert (at is None) == (not log)
             assert at is None or at <= log[0][0] + COLD_SEGMENT_SECONDS
@@ -200,7 +206,7 @@ class Ground:
     def now(self) -> float:
         return virtual_loop.now()
 
-    def jitter(self) -> float:
+    def random_fraction(self) -> float:
         return 0.5
 
     def new_upload_id(self) -> str:
@@ -229,15 +235,15 @@ class Committed:
             found.append(one)
         return found
 
-    def waiting_bytes(self, after: Bookmark) -> int:
+    def estimate_bytes_after(self, after: Bookmark) -> int:
         positions, chunks = self._positions()
         return sum(map(len, chunks[positions.get(after.digest, 0) :]))
 
-    def newest(self) -> Bookmark:
+    def newest_position(self) -> Bookmark:
         chunks = self.log.chunks(0, self.count)
         return parse_chunks_metadata(self.log.start, chunks)[-1].position if chunks else self.log.start
 
-    async def has(self, position: Bookmark) -> bool:
+    async def contains_position(self, position: Bookmark) -> bool:
         return position.digest in self._positions()[0]
 
     def _positions(self) -> tuple[dict[bytes, int], list[bytes]]:
@@ -262,7 +268,7 @@ class World:
     def confirm(self, count: int) -> None:
         sizes = map(len, self.log.chunks(self.source.count, count))
         self.source.count = count
-        self.uploader.committed(sum(sizes))
+        self.uploader.on_bytes_committed(sum(sizes))
 
     async def wait(self, what: Callable[[], bool], seconds: float = 1000) -> None:
         async with asyncio.timeout(seconds):
@@ -333,10 +339,10 @@ def test_what_is_there_of_another_history_is_not_taken_for_what_this_one_has(
             other.grow(20, 1000)
             again = World(other, world.store)
             again.confirm(len(other.entries))
-            await again.wait(lambda: "restored from a snapshot" in again.uploader.state().problem)
+            await again.wait(lambda: "restored from a snapshot" in again.uploader.state().failure_reason)
             await again.stop()
             assert again.held == []
-            assert not again.uploader.schedule.covers(other.position(3))
+            assert not again.uploader.schedule.is_archived(other.position(3))
 
     run(work)
 
@@ -389,10 +395,10 @@ def test_a_part_of_a_large_entry_that_nobody_has_any_more_is_noticed(log: Log) -
         store, position, names = MemoryStore(), log.start, list[SegmentName]()
         archive = begun(store)
         for chunk in log.chunks():
-            names.append(archive.upload(position, [chunk]))
-            position = names[-1].last
+            names.append(archive.upload_segment(position, [chunk]))
+            position = names[-1].last_position
         lost = names[-3]
-        assert lost.after.sequence == lost.last.sequence, "it is within the large one"
+        assert lost.after_position.sequence == lost.last_position.sequence, "it is within the large one"
         store.delete(str(lost))
         world = World(log, store)
 
@@ -401,7 +407,7 @@ def test_a_part_of_a_large_entry_that_nobody_has_any_more_is_noticed(log: Log) -
 
         world.source.read = trimmed  # type: ignore[method-assign]
         world.confirm(len(log.entries))
-        await world.wait(world.uploader.gap.is_set)
+        await world.wait(world.uploader.log_gap_event.is_set)
         await world.stop()
 
     run(work)
@@ -469,7 +475,7 @@ def test_a_part_of_an_entry_that_came_to_nothing_holds_no_upload_up(log: Log, tm
             world = World(log)
             await world.wait(lambda: bool(world.held))
             await world.stop()
-            Archive(world.store, DATABASE).upload(other.start, chunks[:-1])
+            Archive(world.store, DATABASE).upload_segment(other.start, chunks[:-1])
         world = World(log, world.store)
         world.confirm(len(log.entries))
         await world.uploader.flush(log.end, 1000)
@@ -512,17 +518,21 @@ def test_while_the_store_fails_it_says_so_and_goes_on_once_it_works(
 
         world.store.fail = fail
         world.confirm(10)
-        await world.wait(lambda: part in world.uploader.state().problem)
+        await world.wait(lambda: part in world.uploader.state().failure_reason)
         with pytest.raises(Unreachable, match=part):
             await world.uploader.flush(log.position(10), 5)
         await asyncio.sleep(3600)
         assert 3600 / COLD_LONGEST_RETRY_SECONDS <= len(puts) < 150
         assert world.held[-1] == log.start
-        assert world.uploader.state().waiting_seconds > 3600
+        assert world.uploader.state().oldest_pending_seconds > 3600
         world.store.fail = lambda _operation, _name: None
         await world.wait(lambda: world.held[-1] == log.position(10), 2 * COLD_LONGEST_RETRY_SECONDS)
         state = world.uploader.state()
-        assert (state.problem, state.waiting_bytes, state.archived) == ("", 0, str(log.position(10)))
+        assert (state.failure_reason, state.pending_upload_bytes, state.archived_bookmark) == (
+            "",
+            0,
+            str(log.position(10)),
+        )
         await world.stop()
 
     run(work)
@@ -598,7 +608,7 @@ def test_an_archive_of_another_log_is_a_problem_and_nothing_is_uploaded(log: Log
         await world.stop()
         wrong = World(log, world.store)
         wrong.confirm(5)
-        await wrong.wait(lambda: "is not in this database's history" in wrong.uploader.state().problem)
+        await wrong.wait(lambda: "is not in this database's history" in wrong.uploader.state().failure_reason)
         assert len(wrong.archive.list_segments()) == 1
         await wrong.stop()
 
@@ -612,10 +622,12 @@ def test_an_archive_of_another_log_is_a_problem_and_nothing_is_uploaded(log: Log
 def test_times_fall_where_the_writers_clock_is_set_back_and_nowhere_else() -> None:
     clock = iter([100, 90, 130, 120, 70, 80])
     writer = EntryWriter(1, START, 95_000_000, lambda: next(clock) * 1_000_000)
-    times = [writer.empty().time_us // 1_000_000 for _ in range(6)]
+    times = [writer.create_empty_entry().time_us // 1_000_000 for _ in range(6)]
     assert times == [100, 90, 130, 120, 70, 80]
     steady = EntryWriter(1, START, 95_000_000, lambda: 60_000_000)
-    assert [steady.empty().time_us for _ in range(2)] == [95_000_000] * 2, "was it ahead, or is this behind?"
+    assert [steady.create_empty_entry().time_us for _ in range(2)] == [95_000_000] * 2, (
+        "was it ahead, or is this behind?"
+    )
 
 
 @pytest.mark.parametrize(
@@ -632,7 +644,11 @@ def test_no_segment_has_a_time_that_falls_and_the_last_one_of_each_shows_it(
 ) -> None:
     clock = iter([one * 1_000_000 for one in times])
     writer = EntryWriter(1, START, 0, lambda: next(clock))
-    chunks = [made.source for _ in times if isinstance((made := writer.empty()).source, bytes)]
+    chunks = [
+        made.data_source
+        for _ in times
+        if isinstance((made := writer.create_empty_entry()).data_source, bytes)
+    ]
     assert chunks_before_clock_regression(chunks, held * 1_000_000) == chunks[:first]
 
 
@@ -640,7 +656,7 @@ def test_deferred_uploader_sends_no_request_until_it_is_due_or_flushed(log: Log)
     async def work() -> None:
         world, requests = World(log), list[str]()
         world.store.fail = lambda operation, _name: requests.append(operation)
-        world.uploader.schedule.defer_inspection(virtual_loop.now() + 10)
+        world.uploader.schedule.defer_archive_inspection(virtual_loop.now() + 10)
         world.confirm(3)
         await asyncio.sleep(5)
         assert not requests

@@ -15,18 +15,18 @@ from raylite.actors.core.chunk import (
     decode_header,
     decode_members,
     decode_pages,
-    describe,
     encode,
     encode_members,
+    parse_chunk_metadata,
     parse_chunks_metadata,
 )
-from raylite.policies.bookmark import Bookmark, extend, origin
+from raylite.policies.bookmark import Bookmark, extend_log_digest, initial_bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Member, Members
 
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
-START = origin("db")
+START = initial_bookmark("db")
 MEMBERS = Members((Member("follower:0", "a1"), Member("follower:1", "b1")), (Member("follower:2", "c1"),))
 
 
@@ -39,11 +39,13 @@ def chunks(draw: st.DrawFn) -> tuple[ChunkHeader, ChunkPages]:
         draw(st.sampled_from(EntryKind)), draw(st.booleans()), draw(U32), draw(U64), draw(U32), draw(U64), size,
         draw(U32), draw(st.binary(max_size=8)),
     )  # fmt: skip
-    most = max(header.database_pages, len(contents))
+    most = max(header.database_page_count, len(contents))
     chosen = st.lists(
         st.integers(1, max(1, most)), min_size=len(contents), max_size=len(contents), unique=True
     )
-    return msgspec.structs.replace(header, database_pages=most), ChunkPages(sorted(draw(chosen)), contents)
+    return msgspec.structs.replace(header, database_page_count=most), ChunkPages(
+        sorted(draw(chosen)), contents
+    )
 
 
 def small(epoch: int = 1, sequence: int = 1, content: bytes = b"0123456789abcdef") -> bytes:
@@ -58,9 +60,9 @@ def test_a_chunk_is_decoded_to_what_was_encoded(chunk: tuple[ChunkHeader, ChunkP
     encoded = encode(header, pages)
     decoded, found = decode_pages(encoded)
     assert decoded == header
-    assert list(found.numbers) == list(pages.numbers)
+    assert list(found.page_numbers) == list(pages.page_numbers)
     assert [bytes(one) for one in found.contents] == list(pages.contents)
-    assert decode_header(memoryview(encoded)) == (header, len(pages.numbers))
+    assert decode_header(memoryview(encoded)) == (header, len(pages.page_numbers))
 
 
 @given(chunks(), st.binary(min_size=1, max_size=8))
@@ -77,12 +79,12 @@ def test_a_chunk_that_is_cut_short_or_continued_is_refused(
 
 def test_no_flipped_bit_is_ever_taken_for_the_chunk() -> None:
     encoded = small()
-    position = describe(START, encoded).position
+    position = parse_chunk_metadata(START, encoded).position
     for bit in range(8 * len(encoded)):
         flipped = bytearray(encoded)
         flipped[bit // 8] ^= 1 << bit % 8
         try:
-            found = describe(START, bytes(flipped))
+            found = parse_chunk_metadata(START, bytes(flipped))
         except Corrupt:
             continue
         assert found.position.digest != position.digest, f"bit {bit}"
@@ -139,8 +141,8 @@ def test_pages_are_views_of_the_encoded_bytes() -> None:
 def test_a_place_covers_all_that_came_before() -> None:
     first, other, second = small(), small(content=b"another content!"), small(sequence=2)
     one, two = parse_chunks_metadata(START, [first, second])
-    assert one.position == Bookmark(1, 1, START.history, extend(START.digest, first))
-    assert two.position == Bookmark(1, 2, START.history, extend(one.position.digest, second))
+    assert one.position == Bookmark(1, 1, START.history, extend_log_digest(START.digest, first))
+    assert two.position == Bookmark(1, 2, START.history, extend_log_digest(one.position.digest, second))
     assert parse_chunks_metadata(START, [other, second])[1].position != two.position
 
 
@@ -148,21 +150,21 @@ def test_a_place_covers_all_that_came_before() -> None:
 def test_what_cannot_follow_is_refused(epoch: int, sequence: int) -> None:
     previous = Bookmark(5, 7, START.history, START.digest)
     with pytest.raises(Corrupt):
-        describe(previous, small(epoch, sequence))
+        parse_chunk_metadata(previous, small(epoch, sequence))
 
 
 @pytest.mark.parametrize(("epoch", "sequence"), [(5, 7), (5, 8), (6, 8)])
 def test_what_goes_on_with_an_entry_or_begins_the_next_may_follow(epoch: int, sequence: int) -> None:
     previous = Bookmark(5, 7, START.history, START.digest)
-    position = describe(previous, small(epoch, sequence)).position
+    position = parse_chunk_metadata(previous, small(epoch, sequence)).position
     assert (position.epoch, position.sequence) == (epoch, sequence)
 
 
 def test_an_entry_of_members_tells_them() -> None:
     header = ChunkHeader(EntryKind.MEMBERS, True, 1, 1, 0, 5, 0, 1, encode_members(MEMBERS))
-    chunk = describe(START, encode(header, ChunkPages([], [])))
-    assert chunk.members == MEMBERS
-    assert describe(START, small()).members is None
+    chunk = parse_chunk_metadata(START, encode(header, ChunkPages([], [])))
+    assert chunk.new_members == MEMBERS
+    assert parse_chunk_metadata(START, small()).new_members is None
 
 
 @given(st.binary(max_size=40))

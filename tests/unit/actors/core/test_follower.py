@@ -8,21 +8,21 @@ from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, describe
+from raylite.actors.core.chunk import Chunk, parse_chunk_metadata
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
     StoreChunk,
-    StoreCommitted,
-    StoreDiscarded,
-    StorePromise,
-    StoreTruncate,
+    StoreCommitPosition,
+    StoreLogDiscarded,
+    StoreLogTruncation,
+    StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogBase, LogIndex
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 
 MEMBERS = members_of("a,b,c")
-START = origin(DATABASE)
+START = initial_bookmark(DATABASE)
 LOGS = ["1/1", "1/2", "1/3*2"], ["2/2", "2/3", "2/4"], ["3/3", "3/4{a,b,c|b,c,d}", "3/5"]
 BRANCH_AT = {1: "0/0", 2: "1/1", 3: "2/2"}
 COMMITTED = ["0/0", "1/1", "2/2", "3/3", "3/4", "3/5"]
@@ -40,19 +40,19 @@ class Disk:
     def write(self, effect: core.Effect) -> None:
         match effect:
             case StoreChunk():
-                assert describe(self.end, effect.encoded) == effect.chunk
+                assert parse_chunk_metadata(self.end, effect.encoded) == effect.chunk
                 self.chunks.append(effect.chunk)
-            case StoreTruncate():
+            case StoreLogTruncation():
                 positions = [self.start, *(chunk.position for chunk in self.chunks)]
                 del self.chunks[positions.index(effect.position) :]
-            case StorePromise():
+            case StorePromisedEpoch():
                 assert effect.epoch > self.promised
                 self.promised = effect.epoch
-            case StoreCommitted():
+            case StoreCommitPosition():
                 assert effect.committed.sequence > self.committed.sequence
-                assert effect.committed in [chunk.position for chunk in self.chunks if chunk.last]
+                assert effect.committed in [chunk.position for chunk in self.chunks if chunk.is_last_in_entry]
                 self.committed = effect.committed
-            case StoreDiscarded():
+            case StoreLogDiscarded():
                 self.discarded = True
             case _:
                 raise AssertionError(f"not expected: {effect}")
@@ -127,7 +127,7 @@ def test_what_a_follower_says_is_on_its_disk(data: st.DataObject) -> None:
         check_state(log, disk)
 
 
-def check_reply(disk: Disk, reply: m.FromFollower) -> None:
+def check_reply(disk: Disk, reply: m.FollowerReply) -> None:
     """Everything that an answer vouches for was written before it."""
     positions = [disk.start, *(chunk.position for chunk in disk.chunks)]
     match reply:
@@ -135,7 +135,7 @@ def check_reply(disk: Disk, reply: m.FromFollower) -> None:
             assert disk.promised >= reply.epoch
             assert reply.position in positions
         case m.Promised():
-            ends = [disk.start, *(chunk.position for chunk in disk.chunks if chunk.last)]
+            ends = [disk.start, *(chunk.position for chunk in disk.chunks if chunk.is_last_in_entry)]
             assert disk.promised == reply.epoch
             assert reply.tail == ends[-1]
             assert reply.committed == disk.committed
@@ -152,13 +152,17 @@ def check_reply(disk: Disk, reply: m.FromFollower) -> None:
 
 def check_state(log: core.FollowerLog, disk: Disk) -> None:
     """A follower that starts from the disk is the same."""
-    assert log.discarded == disk.discarded
-    if log.discarded:
+    assert log.is_discarded_as_corrupt == disk.discarded
+    if log.is_discarded_as_corrupt:
         return
     again = LogIndex(disk.start, MEMBERS, disk.chunks)
-    assert log.index.chunks == again.chunks
-    assert (log.index.tail, log.index.members, log.index.epochs) == (again.tail, again.members, again.epochs)
-    assert (log.promised, log.committed) == (disk.promised, disk.committed)
+    assert log.log_index.chunks == again.chunks
+    assert (log.log_index.last_entry_position, log.log_index.members, log.log_index.epoch_table) == (
+        again.last_entry_position,
+        again.members,
+        again.epoch_table,
+    )
+    assert (log.promised_epoch, log.commit_position) == (disk.promised, disk.committed)
 
 
 @given(st.data())
@@ -172,18 +176,20 @@ def test_no_promise_is_given_to_another_while_a_lease_runs(data: st.DataObject) 
         message = request(data, number)
         for effect in [*log.receive(message, message, now), *log.tick(now)]:
             match effect:
-                case core.SendReply(to=m.Append() as asked, message=m.Appended(leased=True)):
+                case core.SendReply(reply_to=m.Append() as asked, message=m.Appended(leased=True)):
                     until, holder, epoch = now + DEFAULT_CONFIG.lease_seconds, asked.directory, asked.epoch
-                case core.SendReply(to=m.Append() as asked, message=m.LogMismatch()) if asked.epoch > epoch:
+                case core.SendReply(reply_to=m.Append() as asked, message=m.LogMismatch()) if (
+                    asked.epoch > epoch
+                ):
                     until, epoch = now, asked.epoch
-                case core.SendReply(to=m.Promise() as asked, message=m.Promised()):
+                case core.SendReply(reply_to=m.Promise() as asked, message=m.Promised()):
                     assert now >= until or holder == asked.directory
                 case _:
                     pass
 
 
 def test_a_leader_is_told_of_a_full_disk_in_answer_to_each_request_that_it_counts_on() -> None:
-    asked: list[m.ToFollower] = [
+    asked: list[m.FollowerRequest] = [
         m.Append(DATABASE, "a.1", 7, 3, "", START, [], START, START),
         m.Promise(DATABASE, "a.1", 7, 3, ""),
         m.Rebase(DATABASE, "a.1", 7, 3, LogBase(START, MEMBERS)),

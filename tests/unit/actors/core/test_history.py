@@ -8,11 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.core.history import LogHistory
-from raylite.policies.bookmark import Bookmark, extend, origin
+from raylite.policies.bookmark import Bookmark, extend_log_digest, initial_bookmark
 from raylite.policies.errors import BookmarkError
-from raylite.policies.limits import REMEMBERED_POSITIONS
+from raylite.policies.limits import MAX_KEPT_LOG_DIGESTS
 
-START = origin("db")
+START = initial_bookmark("db")
 
 
 def chain(after: Bookmark, epochs: list[int], salt: bytes = b"") -> list[Bookmark]:
@@ -20,14 +20,14 @@ def chain(after: Bookmark, epochs: list[int], salt: bytes = b"") -> list[Bookmar
     positions: list[Bookmark] = []
     for epoch in epochs:
         before = positions[-1] if positions else after
-        digest = extend(before.digest, salt + bytes([epoch]))
+        digest = extend_log_digest(before.digest, salt + bytes([epoch]))
         positions.append(Bookmark(epoch, before.sequence + 1, after.history, digest))
     return positions
 
 
 def belongs(history: LogHistory, bookmark: Bookmark) -> bool:
     try:
-        history.check(bookmark)
+        history.check_bookmark(bookmark)
     except BookmarkError:
         return False
     return True
@@ -43,13 +43,13 @@ def test_places_of_the_log_belong_and_those_of_another_branch_do_not(
     log = chain(START, epochs)
     history = LogHistory(START)
     for position in log:
-        history.extend(position)
+        history.record_entry(position)
     root = log[: min(shared, len(log))]
     branch = chain(root[-1] if root else START, others, salt=b"other")
     assert all(belongs(history, position) for position in [START, *log])
     assert not any(belongs(history, position) for position in branch)
-    assert [history.covers(position) for position in log] == [True] * len(log)
-    assert history.end == log[-1]
+    assert [history.reaches_position(position) for position in log] == [True] * len(log)
+    assert history.last_entry_position == log[-1]
 
 
 @given(EPOCHS, st.integers(1, 8), st.integers(1, 5))
@@ -68,9 +68,9 @@ def test_what_is_not_remembered_is_judged_by_the_epoch_of_its_sequence(
 def test_another_database_s_bookmark_is_refused_wherever_it_points() -> None:
     history = LogHistory(START)
     with pytest.raises(BookmarkError, match="another database"):
-        history.check(origin("another"))
+        history.check_bookmark(initial_bookmark("another"))
     with pytest.raises(BookmarkError, match="another database"):
-        history.check_same_database(origin("another"))
+        history.check_same_database(initial_bookmark("another"))
 
 
 def test_the_end_itself_needs_the_right_digest() -> None:
@@ -92,18 +92,18 @@ def test_a_table_that_is_told_late_takes_nothing_back() -> None:
     log = chain(START, [1, 1, 2, 3])
     history = LogHistory(log[0], [(1, 1)])
     for position in log[1:]:
-        history.extend(position)
-    assert history.epochs == ((1, 1), (2, 3), (3, 4))
+        history.record_entry(position)
+    assert history.epoch_table == ((1, 1), (2, 3), (3, 4))
     history.merge_epoch_table([(1, 1), (2, 3)])
-    assert history.epochs == ((1, 1), (2, 3), (3, 4))
+    assert history.epoch_table == ((1, 1), (2, 3), (3, 4))
     history.merge_epoch_table([])
-    assert history.epochs == ((1, 1), (2, 3), (3, 4))
+    assert history.epoch_table == ((1, 1), (2, 3), (3, 4))
 
 
 def test_the_number_of_remembered_digests_is_bounded() -> None:
     history = LogHistory(START)
-    for sequence in range(1, REMEMBERED_POSITIONS + 2):
-        history.extend(Bookmark(1, sequence, START.history, sequence.to_bytes(12)))
+    for sequence in range(1, MAX_KEPT_LOG_DIGESTS + 2):
+        history.record_entry(Bookmark(1, sequence, START.history, sequence.to_bytes(12)))
     forgotten, remembered = (Bookmark(1, sequence, START.history, bytes(12)) for sequence in (1, 2))
     assert belongs(history, forgotten)
     assert not belongs(history, remembered)

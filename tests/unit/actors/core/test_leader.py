@@ -18,18 +18,18 @@ def test_members_change_only_once_an_entry_of_the_own_epoch_is_committed() -> No
     entries = Entries()
     start, following = entries.positions["0/0"], members_of("a,b").current
     leader = Leader(DATABASE, AdoptedLog(1, start, start, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
-    leader.connected(A, 0.0)
-    leader.received(A, m.Appended(DATABASE, 1, 1, start), 0.0)
+    leader.on_follower_connected(A, 0.0)
+    leader.on_reply(A, m.Appended(DATABASE, 1, 1, start), 0.0)
     assert leader.change_members(following, 0.0) == []
     (first,) = entries.make(start, ["1/1"])
     leader.propose([first], 0.0)
     assert leader.change_members(following, 0.0) == []
     assert list(leader.peers) == [A]
-    leader.received(A, m.Appended(DATABASE, 2, 1, first.position), 0.0)
+    leader.on_reply(A, m.Appended(DATABASE, 2, 1, first.position), 0.0)
     assert leader.change_members(following, 0.0) == []
     b = follower_peer_id(following[1])
-    leader.connected(b, 0.0)
-    assert ProposeMembers(members_of("a|a,b")) in leader.received(
+    leader.on_follower_connected(b, 0.0)
+    assert ProposeMembers(members_of("a|a,b")) in leader.on_reply(
         b, m.Appended(DATABASE, 3, 1, first.position), 0.0
     )
 
@@ -38,15 +38,15 @@ def test_once_fenced_a_leader_hears_nothing_and_may_answer_nothing() -> None:
     entries = Entries()
     start = entries.positions["0/0"]
     leader = Leader(DATABASE, AdoptedLog(1, start, start, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
-    leader.connected(A, 0.0)
-    leader.received(A, m.Appended(DATABASE, 1, 1, start), 0.0)
+    leader.on_follower_connected(A, 0.0)
+    leader.on_reply(A, m.Appended(DATABASE, 1, 1, start), 0.0)
     (first,) = entries.make(start, ["1/1"])
     leader.propose([first], 0.0)
     assert leader.holds_lease(0.0)
-    leader.received(A, m.StaleEpoch(DATABASE, 2, 2), 0.0)
+    leader.on_reply(A, m.StaleEpoch(DATABASE, 2, 2), 0.0)
     assert not leader.holds_lease(0.0)
-    assert leader.received(A, m.Appended(DATABASE, 2, 1, first.position), 0.0) == []
-    assert leader.committed == start
+    assert leader.on_reply(A, m.Appended(DATABASE, 2, 1, first.position), 0.0) == []
+    assert leader.commit_position == start
 
 
 def test_a_follower_on_a_slow_connection_goes_on_within_a_large_entry() -> None:
@@ -56,20 +56,20 @@ def test_a_follower_on_a_slow_connection_goes_on_within_a_large_entry() -> None:
     half, *_, tail = entries.make(start, ["1/1*3"])
     a, b = (follower_peer_id(one) for one in members.current)
     leader = Leader(DATABASE, AdoptedLog(2, tail.position, start, members.current[0], members, (), 0), 0.0)
-    leader.connected(a, 0.0)
-    leader.received(a, m.Appended(DATABASE, 1, 2, tail.position), 0.0)
-    leader.connected(b, 0.0)
+    leader.on_follower_connected(a, 0.0)
+    leader.on_reply(a, m.Appended(DATABASE, 1, 2, tail.position), 0.0)
+    leader.on_follower_connected(b, 0.0)
 
     def mismatch() -> object:
-        (fetch,) = leader.received(b, m.LogMismatch(DATABASE, 9, 2, start, start), 0.0)
+        (fetch,) = leader.on_reply(b, m.LogMismatch(DATABASE, 9, 2, start, start), 0.0)
         assert isinstance(fetch, FetchChunks)
-        return fetch.after
+        return fetch.after_position
 
     assert mismatch() == start
-    leader.received(b, m.Appended(DATABASE, 1, 2, half.position), 0.0)
+    leader.on_reply(b, m.Appended(DATABASE, 1, 2, half.position), 0.0)
     assert mismatch() == half.position
     assert mismatch() == start, "if it does not hold that after all"
-    leader.received(b, m.Appended(DATABASE, 1, 2, half.position), 0.0)
-    leader.lost(b)
-    leader.connected(b, 0.0)
+    leader.on_reply(b, m.Appended(DATABASE, 1, 2, half.position), 0.0)
+    leader.on_peer_disconnected(b)
+    leader.on_follower_connected(b, 0.0)
     assert mismatch() == start, "it may have started anew"

@@ -9,14 +9,14 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.follower import FollowerLog, SendReply
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.core.primary import PrimaryCore
+from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import AdoptedLog
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 
 MEMBERS = members_of("a,b,c")
-START = origin(DATABASE)
+START = initial_bookmark(DATABASE)
 
 
 def follower(lease_seconds: float, *, promised: int = 0, started: float = 0.0) -> FollowerLog:
@@ -45,20 +45,20 @@ def promise_time(log: FollowerLog, now: float) -> float:
 def test_primary_stops_reading_before_any_follower_promises(
     primary_seconds: float, follower_seconds: float, restart_seconds: float | None
 ) -> None:
-    core = PrimaryCore(DATABASE, "shop", MEMBERS, "old", jitter=0.0, lease_seconds=primary_seconds)
-    core.begin(AdoptedLog(1, START, START, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
+    core = PrimaryStateMachine(DATABASE, "shop", MEMBERS, "old", jitter=0.0, lease_seconds=primary_seconds)
+    core.become_leader(AdoptedLog(1, START, START, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
     logs = {follower_peer_id(member): follower(follower_seconds) for member in MEMBERS.current}
     for peer, log in logs.items():
-        (probe,) = core.connected(peer, 0.0)
+        (probe,) = core.on_follower_connected(peer, 0.0)
         assert isinstance(probe, SendAppend)
-        reply = log.receive(heartbeat(probe.number), None, 0.0)[-1]
+        reply = log.receive(heartbeat(probe.message_number), None, 0.0)[-1]
         assert isinstance(reply, SendReply)
-        core.received(peer, reply.message, 0.0)
+        core.on_reply(peer, reply.message, 0.0)
     assert core.leader is not None
     assert core.leader.holds_lease(1.0)
 
     for log in logs.values():
-        asked = log if restart_seconds is None else follower(restart_seconds, promised=log.promised)
+        asked = log if restart_seconds is None else follower(restart_seconds, promised=log.promised_epoch)
         assert not core.leader.holds_lease(promise_time(asked, 0.0))
 
 
@@ -73,7 +73,7 @@ def test_long_lease_does_not_delay_a_restart() -> None:
 
 
 def test_takeover_asks_again_after_two_configured_leases() -> None:
-    core = PrimaryCore(DATABASE, "shop", MEMBERS, "new", jitter=0.0, lease_seconds=10.0)
+    core = PrimaryStateMachine(DATABASE, "shop", MEMBERS, "new", jitter=0.0, lease_seconds=10.0)
     assert core.tick(0.0)
     assert not core.tick(19.9)
     assert core.tick(20.0)

@@ -13,7 +13,7 @@ from tests.scenarios.names import DATABASE, Entries, members_of
 from raylite.actors.core.chunk import Chunk, EntryKind
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex, RecordLocation
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
 
@@ -22,12 +22,12 @@ FIRST_MEMBERS = members_of("a,b,c")
 
 def complete_entries(chunks: Sequence[Chunk]) -> list[Chunk]:
     """The pieces up to the end of the last whole entry."""
-    ends = [count for count, chunk in enumerate(chunks, 1) if chunk.last]
+    ends = [count for count, chunk in enumerate(chunks, 1) if chunk.is_last_in_entry]
     return list(chunks[: ends[-1]]) if ends else []
 
 
 def members(chunks: Sequence[Chunk]) -> Members:
-    named = [chunk.members for chunk in chunks if chunk.members is not None]
+    named = [chunk.new_members for chunk in chunks if chunk.new_members is not None]
     return named[-1] if named else FIRST_MEMBERS
 
 
@@ -42,15 +42,15 @@ def check(index: LogIndex, chunks: Sequence[Chunk], gone: Sequence[Bookmark]) ->
     """The index tells what the list does."""
     complete = complete_entries(chunks)
     assert index.chunks == list(chunks)
-    assert index.tail == (complete[-1].position if complete else index.base)
+    assert index.last_entry_position == (complete[-1].position if complete else index.base_position)
     assert index.tail_timestamp_us == (complete[-1].time_us if complete else 0)
     assert index.members == members(chunks)
-    assert index.epochs == epochs(chunks)
-    assert [index.find(chunk.position) for chunk in chunks] == list(range(1, len(chunks) + 1))
-    assert index.find(index.base) == 0
-    assert all(index.find(position) is None for position in gone)
+    assert index.epoch_table == epochs(chunks)
+    assert [index.count_chunks_through(chunk.position) for chunk in chunks] == list(range(1, len(chunks) + 1))
+    assert index.count_chunks_through(index.base_position) == 0
+    assert all(index.count_chunks_through(position) is None for position in gone)
     counts = range(len(chunks) + 1)
-    assert [index.round_down_to_entry(count) for count in counts] == [
+    assert [index.round_down_to_entry_end(count) for count in counts] == [
         len(complete_entries(chunks[:count])) for count in counts
     ]
 
@@ -66,8 +66,8 @@ def test_an_index_is_a_list_of_chunks(data: st.DataObject) -> None:
     for _ in range(data.draw(st.integers(1, 8))):
         chunks = complete_entries(chunks) if data.draw(st.booleans()) else chunks
         index.truncate(len(chunks))
-        gone = [position for position in gone if index.find(position) is None]
-        if not chunks or chunks[-1].last:
+        gone = [position for position in gone if index.count_chunks_through(position) is None]
+        if not chunks or chunks[-1].is_last_in_entry:
             epoch += data.draw(st.integers(0, 1))
             sequence = len({chunk.position.sequence for chunk in chunks}) + 1
             kind = data.draw(st.sampled_from(["", "*2", "*3", "{a,b,c|b,c,d}", "{b,c,d}"]))
@@ -76,7 +76,7 @@ def test_an_index_is_a_list_of_chunks(data: st.DataObject) -> None:
                 for letter in ["", *"abcdefghij"]
                 if f"{epoch}/{sequence}{letter}" not in entries.made
             )
-            made = entries.make(index.tail, [name + kind])
+            made = entries.make(index.last_entry_position, [name + kind])
             for chunk in made[: data.draw(st.integers(1, len(made)))]:
                 index.append(chunk)
                 chunks.append(chunk)
@@ -86,7 +86,7 @@ def test_an_index_is_a_list_of_chunks(data: st.DataObject) -> None:
         index.truncate(kept)
         chunks = chunks[:kept]
         check(index, chunks, gone)
-    assert LogIndex(index.base, FIRST_MEMBERS, chunks).chunks == chunks
+    assert LogIndex(index.base_position, FIRST_MEMBERS, chunks).chunks == chunks
 
 
 def test_what_cannot_stand_at_the_end_is_refused_and_changes_nothing() -> None:
@@ -112,7 +112,7 @@ def test_without_members_there_are_none() -> None:
     entries = Entries()
     index = LogIndex(entries.positions["0/0"], None)
     assert index.members is None
-    (chunk,) = entries.make(index.base, ["1/1{a,b}"])
+    (chunk,) = entries.make(index.base_position, ["1/1{a,b}"])
     index.append(chunk)
     assert index.members == members_of("a,b")
     index.truncate(0)
@@ -122,10 +122,15 @@ def test_without_members_there_are_none() -> None:
 def test_a_log_that_was_never_told_whom_it_began_with_leaves_old_chunks_to_the_disk_too() -> None:
     """So it is with followers that join later: without cold storage they kept the whole log in memory."""
     entries = Entries()
-    chunks = entries.make(origin(DATABASE), ["1/1{a,b,c}", *(f"1/{number}" for number in range(2, 30))])
-    held = StoredLog(LogIndex(origin(DATABASE), None, chunks), chunks[-1].position)
-    held.index.record_locations += [RecordLocation(segment, 0, 1) for segment, _ in enumerate(chunks)]
+    chunks = entries.make(
+        initial_bookmark(DATABASE), ["1/1{a,b,c}", *(f"1/{number}" for number in range(2, 30))]
+    )
+    held = StoredLog(LogIndex(initial_bookmark(DATABASE), None, chunks), chunks[-1].position)
+    held.log_index.record_locations += [RecordLocation(segment, 0, 1) for segment, _ in enumerate(chunks)]
     held.unindex_before_segment(20)
-    assert len(held.index.chunks) == 9
-    assert held.start is not None
-    assert (held.base, held.start.members) == (origin(DATABASE), members_of("a,b,c"))
+    assert len(held.log_index.chunks) == 9
+    assert held.base_with_metadata is not None
+    assert (held.base_position, held.base_with_metadata.members) == (
+        initial_bookmark(DATABASE),
+        members_of("a,b,c"),
+    )

@@ -8,11 +8,11 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.follower import FollowerLog
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.quorum import Member, Members
 
-PLACE = origin("db")
+PLACE = initial_bookmark("db")
 MEMBERS = Members(tuple(Member(f"follower:{number}", "mine") for number in range(5)))
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from raylite.actors.core.progress import PeerProgress, PeerState
-from raylite.policies.bookmark import origin
-from raylite.policies.limits import HEARTBEAT_SECONDS, RETRY_SECONDS
+from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.limits import HEARTBEAT_SECONDS, RETRY_DELAY_SECONDS
 from raylite.policies.quorum import Member
 
-START = origin("db")
+START = initial_bookmark("db")
 NEVER = float("-inf")
-OVERDUE = 4 * RETRY_SECONDS
+OVERDUE = 4 * RETRY_DELAY_SECONDS
 
 
 def streaming(now: float = 0.0) -> PeerProgress:
@@ -30,15 +30,15 @@ def busy(state: PeerState, now: float) -> PeerProgress:
     if state is PeerState.PROBING:
         peer.start_probe(3, START, 9, now)
     else:
-        peer.catch_up(START, now)
+        peer.start_catch_up(START, now)
     return peer
 
 
 def test_a_new_peer_is_away_and_is_sent_nothing() -> None:
     peer = PeerProgress("a/1", Member("a", "1"), START, 0.0)
-    assert not peer.connected
+    assert not peer.is_connected
     assert not peer.can_send(1 << 20)
-    assert not peer.is_sent_since_probe(5)
+    assert not peer.was_sent_since_probe(5)
     assert not peer.is_heartbeat_due(100.0)
     assert not peer.should_retry_fetch()
     assert not peer.is_reply_overdue(100.0)
@@ -105,21 +105,21 @@ def test_answers_to_what_was_sent_before_a_probe_are_not_expected() -> None:
     peer = streaming()
     peer.record_send(2, 10, 0.0)
     peer.start_probe(3, START, 3, 0.0)
-    assert not peer.is_sent_since_probe(2)
-    assert peer.is_sent_since_probe(3)
+    assert not peer.was_sent_since_probe(2)
+    assert peer.was_sent_since_probe(3)
     peer.disconnect()
-    assert not peer.is_sent_since_probe(3)
+    assert not peer.was_sent_since_probe(3)
 
 
 def test_what_was_read_for_a_peer_is_what_its_next_answer_should_be_to() -> None:
     peer = streaming()
-    peer.catch_up(START, 1.0)
-    peer.record_forward(5, START, 1.0)
-    assert (peer.position, peer.forwarded_position) == (START, START)
-    assert not peer.is_sent_since_probe(4)
-    assert peer.is_sent_since_probe(5)
+    peer.start_catch_up(START, 1.0)
+    peer.record_forwarded_chunks(5, START, 1.0)
+    assert (peer.catch_up_position, peer.last_forwarded_position) == (START, START)
+    assert not peer.was_sent_since_probe(4)
+    assert peer.was_sent_since_probe(5)
     peer.stream_from(4, START)
-    assert (peer.position, peer.forwarded_position, peer.next) == (None, None, 4)
+    assert (peer.catch_up_position, peer.last_forwarded_position, peer.next_ordinal) == (None, None, 4)
 
 
 def test_a_peer_is_stuck_when_the_oldest_message_has_no_answer_and_nothing_else_was_heard() -> None:
@@ -152,7 +152,7 @@ def test_a_heartbeat_is_due_when_nothing_was_sent_for_a_while() -> None:
 
 def test_a_read_that_came_to_nothing_is_tried_again_unless_the_disk_is_full() -> None:
     peer = streaming()
-    peer.catch_up(START, 0.0)
+    peer.start_catch_up(START, 0.0)
     assert not peer.should_retry_fetch()
     peer.record_failed_fetch()
     assert peer.should_retry_fetch()
@@ -166,19 +166,19 @@ def test_a_read_that_came_to_nothing_is_tried_again_unless_the_disk_is_full() ->
 def test_a_full_peer_gets_nothing_until_it_says_that_there_is_room() -> None:
     peer = streaming()
     peer.record_disk_full(1.0)
-    assert (peer.has_low_space, peer.is_disk_full, peer.last_reply_at) == (True, True, 1.0)
+    assert (peer.has_low_disk_space, peer.is_disk_full, peer.last_reply_at) == (True, True, 1.0)
     assert not peer.can_send(100)
     peer.record_ack(2, 2.0, leased=True, has_space=False)
-    assert (peer.has_low_space, peer.is_disk_full) == (True, True)
+    assert (peer.has_low_disk_space, peer.is_disk_full) == (True, True)
     peer.record_ack(3, 3.0, leased=True, has_space=True)
-    assert (peer.has_low_space, peer.is_disk_full) == (False, False)
+    assert (peer.has_low_disk_space, peer.is_disk_full) == (False, False)
     assert peer.can_send(100)
 
 
 def test_a_peer_with_little_room_is_still_sent_what_there_is() -> None:
     peer = streaming()
     peer.record_ack(2, 2.0, leased=True, has_space=False)
-    assert (peer.has_low_space, peer.is_disk_full) == (True, False)
+    assert (peer.has_low_disk_space, peer.is_disk_full) == (True, False)
     assert peer.can_send(100)
 
 

@@ -8,7 +8,7 @@ from tests.scenarios.names import DATABASE, Entries
 
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
-from raylite.actors.core.chunk import Chunk, describe
+from raylite.actors.core.chunk import Chunk, parse_chunk_metadata
 from raylite.policies.bookmark import Bookmark
 
 LOGS = ["1/1", "1/2*2", "1/3"], ["2/2", "2/3", "2/4*3"], ["3/3", "3/4", "3/5"]
@@ -29,7 +29,7 @@ class File:
         match effect:
             case core.WriteChunks():
                 for chunk, data in zip(effect.chunks, effect.encoded, strict=True):
-                    assert describe(self.positions()[-1], data) == chunk
+                    assert parse_chunk_metadata(self.positions()[-1], data) == chunk
                     self.chunks.append(chunk)
             case core.TruncateChunks():
                 kept = self.positions().index(effect.position)
@@ -38,7 +38,7 @@ class File:
             case core.Publish():
                 end = self.positions().index(effect.position)
                 assert end > self.shown, "shown twice"
-                assert self.chunks[end - 1].last
+                assert self.chunks[end - 1].is_last_in_entry
                 self.shown = end
             case core.ReplyToLeader():
                 if isinstance(effect.message, m.Appended):
@@ -72,16 +72,16 @@ def test_what_a_replica_shows_is_committed_and_in_its_file(data: st.DataObject) 
         mark = data.draw(st.sampled_from([position for position in allowed if position in positions]))
         chunks = [ENTRIES.encoded(ENTRIES.name_of(chunk.position)) for chunk in path[first:end]]
         message = m.Append(DATABASE, "", number, epoch, "", positions[first], chunks, positions[end], mark)
-        before = log.published
+        before = log.published_position
         for effect in log.receive(message):
             file.carry_out(effect)
-        assert log.published in allowed
-        assert log.published >= before
-        assert log.published == before or log.published.sequence <= mark.sequence
-        assert file.positions()[file.shown] == log.published
+        assert log.published_position in allowed
+        assert log.published_position >= before
+        assert log.published_position == before or log.published_position.sequence <= mark.sequence
+        assert file.positions()[file.shown] == log.published_position
         assert file.chunks[file.shown :] == log.unpublished_chunks
-        assert log.tail == file.positions()[-1]
-        assert log.history.end == log.published
+        assert log.last_chunk_position == file.positions()[-1]
+        assert log.log_history.last_entry_position == log.published_position
 
 
 def test_a_copy_that_could_not_write_holds_nothing_behind_what_it_shows() -> None:
@@ -91,7 +91,7 @@ def test_a_copy_that_could_not_write_holds_nothing_behind_what_it_shows() -> Non
     data = [entries.encoded("1/2"), entries.encoded("1/3")]
     log.receive(m.Append(DATABASE, "", 1, 1, "", first.position, data, third.position, second.position))
     log.roll_back(first.position)
-    assert (log.published, log.tail) == (first.position, first.position)
+    assert (log.published_position, log.last_chunk_position) == (first.position, first.position)
     (answer,) = log.receive(
         m.Append(DATABASE, "", 2, 1, "", third.position, [], third.position, third.position)
     )

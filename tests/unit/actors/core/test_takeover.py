@@ -8,12 +8,12 @@ from tests.scenarios.names import member_of, members_of
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.takeover import AdoptedLog, Takeover
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.limits import RETRY_SECONDS
+from raylite.policies.limits import RETRY_DELAY_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
 
-START = origin("db")
+START = initial_bookmark("db")
 OLD, BOTH, NEW = members_of("a,b,c"), members_of("a,b,c|c,d,e"), members_of("c,d,e")
 EVERYONE = BOTH.all_members
 Log = tuple[Bookmark, Bookmark, Members, int]
@@ -49,10 +49,10 @@ def test_what_is_adopted_is_the_newest_of_a_quorum_s_logs(
 ) -> None:
     takeover = Takeover("db", OLD, "directory", jitter=data.draw(st.sampled_from([0.0, 0.5, 1.0])))
     promised = {member: log[3] for member, log in logs.items()}
-    answers: list[tuple[Member, m.FromFollower]] = []
+    answers: list[tuple[Member, m.FollowerReply]] = []
     now = 0.0
     for _ in range(60):
-        now += RETRY_SECONDS
+        now += RETRY_DELAY_SECONDS
         for ask in takeover.tick(now):
             assert ask.member in takeover.members.all_members
             assert ask.message.epoch == takeover.epoch
@@ -61,17 +61,17 @@ def test_what_is_adopted_is_the_newest_of_a_quorum_s_logs(
             continue
         chosen = data.draw(st.integers(0, len(answers) - 1))
         member, reply = answers[chosen] if data.draw(st.booleans()) else answers.pop(chosen)
-        adopted = takeover.received(member, reply, now)
+        adopted = takeover.on_reply(member, reply, now)
         if adopted:
             check(adopted, takeover, logs, promised)
             assert not takeover.tick(now + 100)
-            assert not takeover.connected(EVERYONE[0])
-            assert takeover.received(member, reply, now) is None
+            assert not takeover.on_member_connected(EVERYONE[0])
+            assert takeover.on_reply(member, reply, now) is None
             return
-    assert takeover.adopted is None
+    assert takeover.adopted_log is None
 
 
-def answer(log: Log, promised: dict[Member, int], member: Member, ask: m.Promise) -> m.FromFollower:
+def answer(log: Log, promised: dict[Member, int], member: Member, ask: m.Promise) -> m.FollowerReply:
     """What a follower with this log says, and promises by it."""
     if ask.epoch <= promised[member]:
         return m.StaleEpoch("db", ask.number, promised[member])
@@ -103,8 +103,8 @@ def test_all_that_answer_lead_to_the_end() -> None:
     log = position(1, 1), START, OLD, 0
     for _ in range(4):
         for ask in takeover.tick(0.0):
-            takeover.received(ask.member, answer(log, promised, ask.member, ask.message), 0.0)
-    assert takeover.adopted is not None
+            takeover.on_reply(ask.member, answer(log, promised, ask.member, ask.message), 0.0)
+    assert takeover.adopted_log is not None
     assert takeover.epoch == 3
 
 
@@ -120,10 +120,10 @@ def test_who_has_not_answered_is_asked_again_and_not_before_a_promise_may_have_w
 
 def test_nobody_is_asked_at_a_connection_between_two_attempts() -> None:
     takeover = Takeover("db", OLD, "directory", jitter=1.0)
-    assert takeover.connected(member_of("a")) == []
+    assert takeover.on_member_connected(member_of("a")) == []
     takeover.tick(0.0)
-    assert [ask.message.epoch for ask in takeover.connected(member_of("a"))] == [1]
-    takeover.received(member_of("b"), m.StaleEpoch("db", 2, 5), 0.0)
-    assert takeover.connected(member_of("a")) == []
-    takeover.tick(RETRY_SECONDS)
-    assert [ask.message.epoch for ask in takeover.connected(member_of("a"))] == [6]
+    assert [ask.message.epoch for ask in takeover.on_member_connected(member_of("a"))] == [1]
+    takeover.on_reply(member_of("b"), m.StaleEpoch("db", 2, 5), 0.0)
+    assert takeover.on_member_connected(member_of("a")) == []
+    takeover.tick(RETRY_DELAY_SECONDS)
+    assert [ask.message.epoch for ask in takeover.on_member_connected(member_of("a"))] == [6]

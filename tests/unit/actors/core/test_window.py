@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 
 from raylite.actors.core.chunk import Chunk, EntryKind
 from raylite.actors.core.window import ChunkWindow
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 
-START = origin("db")
+START = initial_bookmark("db")
 
 
 def entry(sequence: int, count: int, size: int) -> list[Chunk]:
@@ -40,33 +40,41 @@ def test_a_window_is_the_end_of_a_list(
         window.add(chunk)
     check(window, everything)
     for limit, keep in shrinks:
-        before, first = window.size, window.first
+        before, first = window.size_bytes, window.first_ordinal
         window.shrink(limit, keep)
         check(window, everything)
-        assert window.first <= max(first, keep)
-        assert window.first == first or before > limit
-        assert window.size <= limit or next_entry(everything, window.first) > keep
+        assert window.first_ordinal <= max(first, keep)
+        assert window.first_ordinal == first or before > limit
+        assert window.size_bytes <= limit or next_entry(everything, window.first_ordinal) > keep
 
 
 def next_entry(chunks: list[Chunk], first: int) -> int:
     """Where the entry that begins at `first` ends; far away if it does not."""
-    return next((end for end in range(first + 1, len(chunks) + 1) if chunks[end - 1].last), 1 << 30)
+    return next(
+        (end for end in range(first + 1, len(chunks) + 1) if chunks[end - 1].is_last_in_entry), 1 << 30
+    )
 
 
 def check(window: ChunkWindow, everything: list[Chunk]) -> None:
     """The window tells what the list does."""
     positions = [START, *(chunk.position for chunk in everything)]
-    inside = range(window.first, len(everything) + 1)
-    assert window.end == len(everything)
-    assert window.start == positions[window.first]
-    assert window.first == 0 or everything[window.first - 1].last
-    assert window.size == sum(chunk.size for chunk in everything[window.first :])
-    assert [window.find(position) for position in positions] == [
+    inside = range(window.first_ordinal, len(everything) + 1)
+    assert window.end_ordinal == len(everything)
+    assert window.start_position == positions[window.first_ordinal]
+    assert window.first_ordinal == 0 or everything[window.first_ordinal - 1].is_last_in_entry
+    assert window.size_bytes == sum(chunk.size_bytes for chunk in everything[window.first_ordinal :])
+    assert [window.ordinal_after(position) for position in positions] == [
         ordinal if ordinal in inside else None for ordinal in range(len(positions))
     ]
-    assert [window.position(ordinal) for ordinal in inside] == [positions[ordinal] for ordinal in inside]
-    assert list(window.run(window.first, window.end)) == everything[window.first :]
+    assert [window.position_before(ordinal) for ordinal in inside] == [
+        positions[ordinal] for ordinal in inside
+    ]
+    assert list(window.run(window.first_ordinal, window.end_ordinal)) == everything[window.first_ordinal :]
     for ordinal in inside:
-        ends = [end for end in range(window.first + 1, ordinal + 1) if everything[end - 1].last]
-        assert window.round_down_to_entry(ordinal) == (ends[-1] if ends else window.first)
-        assert list(window.run(ordinal, window.end)) == everything[ordinal:]
+        ends = [
+            end
+            for end in range(window.first_ordinal + 1, ordinal + 1)
+            if everything[end - 1].is_last_in_entry
+        ]
+        assert window.round_down_to_entry_end(ordinal) == (ends[-1] if ends else window.first_ordinal)
+        assert list(window.run(ordinal, window.end_ordinal)) == everything[ordinal:]

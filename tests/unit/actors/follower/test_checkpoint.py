@@ -20,7 +20,7 @@ from raylite.actors.follower.checkpoint import (
     ReplayStartRecord,
     decode,
 )
-from raylite.actors.follower.records import StoreJoined
+from raylite.actors.follower.records import StoreFollowerJoined
 from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.policies.errors import Corrupt
 
@@ -47,7 +47,7 @@ def written(checkpoint: Checkpoint) -> tuple[Disk, bytes]:
     disk = Disk()
     disk.make_directory(DIRECTORY)
     log_checkpoint.write(disk, DIRECTORY, checkpoint)
-    descriptor = disk.open(DIRECTORY / log_checkpoint.NAME)
+    descriptor = disk.open(DIRECTORY / log_checkpoint.FILE_NAME)
     return disk, disk.pread(descriptor, disk.size(descriptor), 0)
 
 
@@ -92,7 +92,7 @@ def test_no_other_bytes_are_a_checkpoint(data: bytes) -> None:
 
 def test_a_damaged_one_counts_as_none() -> None:
     disk, encoded = written(Checkpoint(3, ()))
-    disk.flip(DIRECTORY / log_checkpoint.NAME, len(encoded) - 1)
+    disk.flip(DIRECTORY / log_checkpoint.FILE_NAME, len(encoded) - 1)
     assert log_checkpoint.read(disk, DIRECTORY) is None
 
 
@@ -100,8 +100,8 @@ def holding(oldest: int | None) -> RecoveredLog:
     """A database whose first piece is in that segment; it has none if that is None."""
     state = RecoveredLog("a")
     if oldest is not None:
-        state.apply(StoreJoined("incarnation"), RecordLocation(oldest, 0, 1))
-        state.apply(entries("a", 1)[0].change, RecordLocation(oldest, 1, 1))
+        state.apply_change(StoreFollowerJoined("incarnation"), RecordLocation(oldest, 0, 1))
+        state.apply_change(entries("a", 1)[0].change, RecordLocation(oldest, 1, 1))
     return state
 
 

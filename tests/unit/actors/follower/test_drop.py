@@ -15,9 +15,9 @@ from raylite.actors.core import follower as core
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core.log import StoredLog
-from raylite.actors.core.log_effects import StoreDropped
+from raylite.actors.core.log_effects import StoreDatabaseDeleted
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.core.primary import PrimaryCore, PrimaryPhase
+from raylite.actors.core.primary import PrimaryPhase, PrimaryStateMachine
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.lifecycle.removal import FollowerDataRemover
 from raylite.actors.storage.directory import (
@@ -27,16 +27,16 @@ from raylite.actors.storage.directory import (
 )
 from raylite.actors.storage.files import RealFileSystem
 from raylite.policies import limits
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Answer, Failure, Query, Rows, StatementMeta, Value
 from raylite.policies.quorum import Member, Members
 
 MEMBERS = Members(tuple(Member(f"follower:{n}", f"i{n}") for n in range(5)))
-ORIGIN = origin("db")
+ORIGIN = initial_bookmark("db")
 
 
-def replies(effects: Sequence[core.Effect]) -> list[m.FromFollower]:
+def replies(effects: Sequence[core.Effect]) -> list[m.FollowerReply]:
     return [one.message for one in effects if isinstance(one, core.SendReply)]
 
 
@@ -44,9 +44,9 @@ def test_a_follower_that_was_told_knows_nothing_any_more_and_never_joins_again()
     log = core.FollowerLog("db", "i0", StoredLog(LogIndex(ORIGIN, MEMBERS)), promised=3, started=0.0)
     log.receive(m.Append("db", "i0", 1, 4, "dir", ORIGIN, [], ORIGIN, ORIGIN), None, 10.0)
     first, answer = log.receive(m.Drop("db"), None, 10.0)
-    assert (first, replies([answer])) == (StoreDropped(), [m.Dropped("db")])
+    assert (first, replies([answer])) == (StoreDatabaseDeleted(), [m.Dropped("db")])
     assert replies(log.receive(m.Drop("db"), None, 11.0)) == [m.Dropped("db")]
-    late: list[m.ToFollower] = [
+    late: list[m.FollowerRequest] = [
         m.Join("db"), m.InspectLog("db"), m.Bootstrap("db", "i0", MEMBERS), m.Promise("db", "i0", 7, 9, "dir"),
         m.Append("db", "i0", 7, 9, "dir", ORIGIN, [], ORIGIN, ORIGIN), m.ReadChunks("db", "i0", ORIGIN, 1),
     ]  # fmt: skip
@@ -61,16 +61,16 @@ def test_a_follower_that_was_told_knows_nothing_any_more_and_never_joins_again()
 def test_one_that_gave_the_database_up_drops_it_all_the_same() -> None:
     log = core.FollowerLog("db", "i0", StoredLog(LogIndex(ORIGIN, None)), discarded=True, started=0.0)
     assert replies(log.receive(m.Drop("db"), None, 1.0)) == [m.Dropped("db")]
-    assert (log.dropped, log.discarded) == (True, False)
+    assert (log.is_database_deleted, log.is_discarded_as_corrupt) == (True, False)
 
 
 @pytest.mark.parametrize("phase", [PrimaryPhase.TAKING_OVER, PrimaryPhase.OPEN])
 def test_a_primary_that_hears_of_it_ends_its_reign_for_good(phase: PrimaryPhase) -> None:
-    primary = PrimaryCore("db", "shop", MEMBERS, "dir", jitter=0.0)
+    primary = PrimaryStateMachine("db", "shop", MEMBERS, "dir", jitter=0.0)
     primary.phase = phase
-    assert not primary.received("follower:0/i0", m.NoSuchLog("db", 1), 0.0)
+    assert not primary.on_reply("follower:0/i0", m.NoSuchLog("db", 1), 0.0)
     assert primary.phase is phase
-    effects = primary.received("follower:0/i0", m.NoSuchLog("db", 1, False, True), 0.0)
+    effects = primary.on_reply("follower:0/i0", m.NoSuchLog("db", 1, False, True), 0.0)
     assert any(isinstance(one, lead.Fenced) for one in effects)
     assert primary.phase is PrimaryPhase.OVER
 
@@ -107,7 +107,7 @@ def _encoded(members: Members | None) -> bytes:
     return msgspec.msgpack.encode(members)
 
 
-LATER_US = int(limits.FINAL_DROP_SECONDS * 1_000_000)
+LATER_US = int(limits.REPEAT_DATABASE_DROP_DELAY_SECONDS * 1_000_000)
 
 
 def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_back() -> None:
@@ -148,13 +148,13 @@ def test_one_that_never_had_members_is_forgotten_once_all_who_are_there_were_tol
 
 def test_copies_go_only_when_no_process_uses_them(tmp_path: Path) -> None:
     folder = tmp_path / "databases" / "db"
-    used = DatabaseDirectory.claim(folder / "primary", 0)
-    DatabaseDirectory.claim(folder / "replica-weur", 0).release()
+    used = DatabaseDirectory.create_and_lock(folder / "primary", 0)
+    DatabaseDirectory.create_and_lock(folder / "replica-weur", 0).unlock()
     (folder / "replica-weur" / "generation-00000001").mkdir()
     with pytest.raises(Unreachable):
         remove_database_directories(folder)
     assert (folder / "primary").is_dir()
-    used.release()
+    used.unlock()
     remove_database_directories(folder)
     assert not folder.exists()
     remove_database_directories(folder)
@@ -162,25 +162,25 @@ def test_copies_go_only_when_no_process_uses_them(tmp_path: Path) -> None:
 
 def test_copies_that_nobody_uses_any_more_go_in_time(tmp_path: Path) -> None:
     """Databases sleep and wake elsewhere: each node had them all in the end."""
-    used = DatabaseDirectory.claim(tmp_path / "used" / "primary", 0)
+    used = DatabaseDirectory.create_and_lock(tmp_path / "used" / "primary", 0)
     used.create_generation_folder()
     for name in ("left", "woken"):
-        left = DatabaseDirectory.claim(tmp_path / name / "replica-weur", 0)
+        left = DatabaseDirectory.create_and_lock(tmp_path / name / "replica-weur", 0)
         left.create_generation_folder()
-        left.release()
+        left.unlock()
     leftovers = UnusedDirectoryCleaner(tmp_path)
-    leftovers.remove(0.0, 10.0)
-    leftovers.remove(9.0, 10.0)
-    woken = DatabaseDirectory.claim(tmp_path / "woken" / "replica-weur", 0)
+    leftovers.remove_unused_directories(0.0, 10.0)
+    leftovers.remove_unused_directories(9.0, 10.0)
+    woken = DatabaseDirectory.create_and_lock(tmp_path / "woken" / "replica-weur", 0)
     woken.create_generation_folder()
-    woken.release()
+    woken.unlock()
     assert sorted(os.listdir(tmp_path)) == ["left", "used", "woken"]
-    leftovers.remove(10.0, 10.0)
+    leftovers.remove_unused_directories(10.0, 10.0)
     assert sorted(os.listdir(tmp_path)) == ["used", "woken"]
-    used.release()
-    leftovers.remove(19.0, 10.0)
+    used.unlock()
+    leftovers.remove_unused_directories(19.0, 10.0)
     assert sorted(os.listdir(tmp_path)) == ["used", "woken"]
-    leftovers.remove(20.0, 10.0)
+    leftovers.remove_unused_directories(20.0, 10.0)
     assert os.listdir(tmp_path) == []
 
 
@@ -188,7 +188,7 @@ def test_of_two_followers_of_a_node_that_remove_copies_at_once_none_falls_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = tmp_path / "shop"
-    DatabaseDirectory.claim(folder / "primary", 0).release()
+    DatabaseDirectory.create_and_lock(folder / "primary", 0).unlock()
     lock, removed = RealFileSystem.lock, list[Path]()
 
     def late(self: RealFileSystem, path: Path, seconds: float) -> int:

@@ -17,20 +17,20 @@ from tests.unit.log_model import DIRECTORY, OWNER, begin, entries, entry, observ
 from raylite.actors.core.log import UnindexedRange
 from raylite.actors.core.log_effects import (
     StoreChunk,
-    StoreCommitted,
-    StoreDiscarded,
-    StoreDropped,
-    StorePromise,
-    StoreTruncate,
+    StoreCommitPosition,
+    StoreDatabaseDeleted,
+    StoreLogDiscarded,
+    StoreLogTruncation,
+    StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogBase, RecordLocation
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
-from raylite.actors.follower.records import JournalRecord, StoreJoined, encode_record_fields
+from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined, encode_record_fields
 from raylite.actors.follower.recovered_log import RecoveredLog
-from raylite.actors.follower.segment import numbers
+from raylite.actors.follower.segment import list_segment_numbers
 from raylite.actors.storage.files import RealFileSystem
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Corrupt, ForeignDirectory, StorageFailed, StorageFull, Unreachable
 from raylite.policies.quorum import Members
 
@@ -43,21 +43,31 @@ def reopened(disk: Disk, journal: Journal) -> Journal:
 def test_an_empty_directory_becomes_an_empty_journal() -> None:
     disk = Disk()
     journal = opened(disk)
-    assert journal.recovered == {}
+    assert journal.recovered_logs == {}
     assert not journal.has_unsynced_records
-    assert reopened(disk, journal).recovered == {}
+    assert reopened(disk, journal).recovered_logs == {}
 
 
 def test_what_was_written_is_recovered_with_all_that_a_follower_needs() -> None:
     disk = Disk()
     journal = opened(disk)
     made = entries("a", 3)
-    locations = journal.write([*begin("a"), *made, JournalRecord("a", StoreCommitted(position_of(made[1])))])
+    locations = journal.write(
+        [*begin("a"), *made, JournalRecord("a", StoreCommitPosition(position_of(made[1])))]
+    )
     journal.sync()
-    held = reopened(disk, journal).recovered["a"]
-    assert (held.incarnation, held.promised, held.discarded) == ("incarnation of a", 1, False)
-    log, index = held.stored, held.index
-    assert (log.base, log.committed, index.tail) == (origin("a"), position_of(made[1]), position_of(made[2]))
+    held = reopened(disk, journal).recovered_logs["a"]
+    assert (held.incarnation, held.promised_epoch, held.is_discarded_as_corrupt) == (
+        "incarnation of a",
+        1,
+        False,
+    )
+    log, index = held.stored_log, held.log_index
+    assert (log.base_position, log.commit_position, index.last_entry_position) == (
+        initial_bookmark("a"),
+        position_of(made[1]),
+        position_of(made[2]),
+    )
     assert index.members is not None
     chunks = [record.change.chunk for record in made if isinstance(record.change, StoreChunk)]
     assert (index.chunks, index.record_locations) == (chunks, locations[3:6])
@@ -72,14 +82,14 @@ def test_chunks_are_read_back_at_once_after_a_rotation_and_after_a_start() -> No
         locations += journal.write([record])
     expected = [record.change.encoded for record in made if isinstance(record.change, StoreChunk)]
     assert journal.read_chunks(locations[3:]) == expected
-    assert len(numbers(disk, DIRECTORY)) > 2
+    assert len(list_segment_numbers(disk, DIRECTORY)) > 2
     journal.sync()
     assert reopened(disk, journal).read_chunks(locations[3:]) == expected
 
 
 def shown(state: RecoveredLog) -> object:
     """All that a state says now."""
-    return deepcopy(vars(state) | {"stored": vars(state.stored) | {"index": vars(state.index)}})
+    return deepcopy(vars(state) | {"stored": vars(state.stored_log) | {"index": vars(state.log_index)}})
 
 
 def test_state_kept_up_by_apply_equals_what_a_start_recovers() -> None:
@@ -89,31 +99,31 @@ def test_state_kept_up_by_apply_equals_what_a_start_recovers() -> None:
     records = [
         *begin("a"),
         *made[:3],
-        JournalRecord("a", StoreCommitted(position_of(made[0]))),
-        JournalRecord("a", StoreTruncate(position_of(made[1]))),
-        JournalRecord("a", StorePromise(5)),
+        JournalRecord("a", StoreCommitPosition(position_of(made[0]))),
+        JournalRecord("a", StoreLogTruncation(position_of(made[1]))),
+        JournalRecord("a", StorePromisedEpoch(5)),
     ]
     kept = RecoveredLog("a")
     for record, location in zip(records, journal.write(records), strict=True):
-        kept.apply(record.change, location)
+        kept.apply_change(record.change, location)
     journal.sync()
-    found = reopened(disk, journal).recovered["a"]
+    found = reopened(disk, journal).recovered_logs["a"]
     assert shown(found) == shown(kept)
 
 
 def test_the_chunks_of_an_entry_that_was_not_completed_are_cut_for_good() -> None:
     disk = Disk()
     journal = opened(disk)
-    large = entry("a", origin("a"), chunks=3)
+    large = entry("a", initial_bookmark("a"), chunks=3)
     journal.write([*begin("a"), *large[:2]])
     journal.sync()
     journal = reopened(disk, journal)
-    assert journal.recovered["a"].index.chunks == []
+    assert journal.recovered_logs["a"].log_index.chunks == []
     journal.write(entries("a", 1))
     journal.sync()
-    held = reopened(disk, journal).recovered["a"]
-    assert not held.discarded
-    assert held.end == position_of(entries("a", 1)[0])
+    held = reopened(disk, journal).recovered_logs["a"]
+    assert not held.is_discarded_as_corrupt
+    assert held.last_chunk_position == position_of(entries("a", 1)[0])
 
 
 def test_a_committed_mark_needs_no_sync_of_its_own() -> None:
@@ -123,24 +133,33 @@ def test_a_committed_mark_needs_no_sync_of_its_own() -> None:
     journal.write([*begin("a"), *made])
     assert journal.has_unsynced_records
     journal.sync()
-    journal.write([JournalRecord("a", StoreCommitted(position_of(made[0])))])
+    journal.write([JournalRecord("a", StoreCommitPosition(position_of(made[0])))])
     assert not journal.has_unsynced_records
-    journal.write([JournalRecord("a", StorePromise(2))])
+    journal.write([JournalRecord("a", StorePromisedEpoch(2))])
     assert journal.has_unsynced_records
 
 
 def test_a_database_that_was_given_up_may_be_joined_anew() -> None:
     disk = Disk()
     journal = opened(disk)
-    journal.write([*begin("a"), *entries("a", 2), JournalRecord("a", StoreDiscarded())])
+    journal.write([*begin("a"), *entries("a", 2), JournalRecord("a", StoreLogDiscarded())])
     journal.sync()
     journal = reopened(disk, journal)
-    held = journal.recovered["a"]
-    assert (held.discarded, held.incarnation, held.index.chunks) == (True, "incarnation of a", [])
-    journal.write([JournalRecord("a", StoreJoined("second")), *entries("a", 1)])
+    held = journal.recovered_logs["a"]
+    assert (held.is_discarded_as_corrupt, held.incarnation, held.log_index.chunks) == (
+        True,
+        "incarnation of a",
+        [],
+    )
+    journal.write([JournalRecord("a", StoreFollowerJoined("second")), *entries("a", 1)])
     journal.sync()
-    held = reopened(disk, journal).recovered["a"]
-    assert (held.discarded, held.incarnation, held.promised, len(held.index.chunks)) == (
+    held = reopened(disk, journal).recovered_logs["a"]
+    assert (
+        held.is_discarded_as_corrupt,
+        held.incarnation,
+        held.promised_epoch,
+        len(held.log_index.chunks),
+    ) == (
         False,
         "second",
         0,
@@ -151,61 +170,66 @@ def test_a_database_that_was_given_up_may_be_joined_anew() -> None:
 def test_a_database_that_was_dropped_stays_so_and_is_never_joined_again() -> None:
     disk = Disk()
     journal = opened(disk)
-    journal.write([*begin("a"), *begin("b"), *entries("a", 2), JournalRecord("a", StoreDropped())])
+    journal.write([*begin("a"), *begin("b"), *entries("a", 2), JournalRecord("a", StoreDatabaseDeleted())])
     journal.sync()
     held = RecoveredLog("a")
     for _ in range(2):
         journal = reopened(disk, journal)
-        held = journal.recovered["a"]
-        assert (held.dropped, held.discarded, held.index.chunks, held.index.members) == (
+        held = journal.recovered_logs["a"]
+        assert (
+            held.is_database_deleted,
+            held.is_discarded_as_corrupt,
+            held.log_index.chunks,
+            held.log_index.members,
+        ) == (
             True,
             False,
             [],
             None,
         )
-        assert not journal.recovered["b"].dropped
+        assert not journal.recovered_logs["b"].is_database_deleted
     with pytest.raises(Corrupt):
-        held.apply(StoreJoined("again"), RecordLocation(1, 0, 0))
-    journal.write([JournalRecord("a", StoreJoined("again"))])
+        held.apply_change(StoreFollowerJoined("again"), RecordLocation(1, 0, 0))
+    journal.write([JournalRecord("a", StoreFollowerJoined("again"))])
     journal.sync()
-    assert reopened(disk, journal).recovered["a"].dropped
+    assert reopened(disk, journal).recovered_logs["a"].is_database_deleted
 
 
 @pytest.mark.parametrize(
     "change",
     [
-        StorePromise(1),
-        StoreTruncate(origin("b")),
-        StoreCommitted(origin("b")),
+        StorePromisedEpoch(1),
+        StoreLogTruncation(initial_bookmark("b")),
+        StoreCommitPosition(initial_bookmark("b")),
     ],
 )
 def test_changes_of_a_database_that_was_never_joined_are_damage(
-    change: StorePromise | StoreTruncate | StoreCommitted,
+    change: StorePromisedEpoch | StoreLogTruncation | StoreCommitPosition,
 ) -> None:
     disk = Disk()
     journal = opened(disk)
     journal.write([JournalRecord("b", change), *begin("a")])
     journal.sync()
-    found = reopened(disk, journal).recovered
-    assert found["b"].discarded
-    assert not found["a"].discarded
+    found = reopened(disk, journal).recovered_logs
+    assert found["b"].is_discarded_as_corrupt
+    assert not found["a"].is_discarded_as_corrupt
 
 
 def test_changes_that_cannot_follow_raise_and_change_nothing() -> None:
     held = RecoveredLog("a")
     location = opened(Disk()).write(begin("a"))[0]
     made = entries("a", 3)
-    for record in [*begin("a"), *made[:2], JournalRecord("a", StoreCommitted(position_of(made[0])))]:
-        held.apply(record.change, location)
+    for record in [*begin("a"), *made[:2], JournalRecord("a", StoreCommitPosition(position_of(made[0])))]:
+        held.apply_change(record.change, location)
     before = shown(held)
     for change in (
         made[1].change,
-        StoreTruncate(origin("a")),
-        StoreTruncate(position_of(made[2])),
-        StoreCommitted(position_of(made[2])),
+        StoreLogTruncation(initial_bookmark("a")),
+        StoreLogTruncation(position_of(made[2])),
+        StoreCommitPosition(position_of(made[2])),
     ):
         with pytest.raises(Corrupt):
-            held.apply(change, location)
+            held.apply_change(change, location)
         assert shown(held) == before
 
 
@@ -216,7 +240,7 @@ def test_starting_again_and_again_without_work_makes_no_more_files() -> None:
     journal.sync()
     for _ in range(5):
         journal = reopened(disk, journal)
-    assert numbers(disk, DIRECTORY) == [1, 2]
+    assert list_segment_numbers(disk, DIRECTORY) == [1, 2]
     assert disk.open_descriptors == 2  # the segment and the lock
 
 
@@ -229,14 +253,14 @@ def test_records_larger_than_a_segment_get_a_larger_one() -> None:
     journal.write(entries("a", 1, end=position_of(made[0])))
     journal.sync()
     journal = reopened(disk, journal)
-    assert len(journal.recovered["a"].index.chunks) == 2
-    assert len(journal.read(location)) > 65536
+    assert len(journal.recovered_logs["a"].log_index.chunks) == 2
+    assert len(journal.read_chunk(location)) > 65536
 
 
 def test_a_database_id_that_is_too_long_is_our_bug_and_writes_nothing() -> None:
     journal = opened(Disk())
     with pytest.raises(ValueError, match="256 bytes"):
-        journal.write([JournalRecord("x" * 256, StorePromise(1))])
+        journal.write([JournalRecord("x" * 256, StorePromisedEpoch(1))])
     journal.write(begin("a"))
 
 
@@ -269,8 +293,8 @@ def test_other_files_in_the_directory_are_left_alone() -> None:
     journal.write(begin("a"))
     journal.sync()
     disk.close(disk.open(DIRECTORY / "notes.journal", create=True))
-    assert set(reopened(disk, journal).recovered) == {"a"}
-    assert "system.json" in disk.names(DIRECTORY)
+    assert set(reopened(disk, journal).recovered_logs) == {"a"}
+    assert "system.json" in disk.list_directory(DIRECTORY)
 
 
 def test_a_second_process_does_not_get_the_directory() -> None:
@@ -297,12 +321,12 @@ def test_after_a_failed_write_or_sync_everything_fails_until_the_next_start(what
             journal.sync()
         with pytest.raises(StorageFailed):
             journal.write_sync_mark()
-    assert journal.read(location)
-    assert not reopened(disk, journal).recovered["a"].discarded
+    assert journal.read_chunk(location)
+    assert not reopened(disk, journal).recovered_logs["a"].is_discarded_as_corrupt
 
 
 def _write_and_sync(journal: Journal) -> None:
-    journal.write([JournalRecord("a", StorePromise(2))])
+    journal.write([JournalRecord("a", StorePromisedEpoch(2))])
     journal.sync()
 
 
@@ -319,13 +343,13 @@ def test_a_full_disk_refuses_writes_before_anything_is_written_and_goes_on_once_
     disk.capacity = 1 << 20
     journal.write(made[count:])
     journal.sync()
-    assert len(reopened(disk, journal).recovered["a"].index.chunks) == 60
+    assert len(reopened(disk, journal).recovered_logs["a"].log_index.chunks) == 60
 
 
 def _write_until_full(journal: Journal, records: list[JournalRecord]) -> int:
     for count, record in enumerate(records):
         try:
-            journal.reserve(encode_record_fields(record).size)
+            journal.reserve_space(encode_record_fields(record).size_bytes)
             journal.write([record])
         except StorageFull:
             return count
@@ -378,11 +402,11 @@ def test_a_full_disk_keeps_a_place_for_promises() -> None:
     journal.write(begin("a"))
     _write_until_full(journal, entries("a", 1000, size=4096))
     for epoch in range(2, 100):
-        journal.write([JournalRecord("a", StorePromise(epoch))])
+        journal.write([JournalRecord("a", StorePromisedEpoch(epoch))])
     journal.sync()
     journal.close()
     disk.capacity = 2 << 20
-    assert opened(disk, segment_bytes=1 << 20).recovered["a"].promised == 99
+    assert opened(disk, segment_bytes=1 << 20).recovered_logs["a"].promised_epoch == 99
 
 
 def test_a_mark_always_has_room() -> None:
@@ -397,7 +421,7 @@ def test_a_mark_always_has_room() -> None:
         journal.close()
         assert len(disk.bytes_of(DIRECTORY / f"{1:016x}.journal")) == 24 << 10
         disk.capacity = 1 << 20
-        assert len(opened(disk).recovered["a"].index.chunks) == count
+        assert len(opened(disk).recovered_logs["a"].log_index.chunks) == count
 
 
 def test_a_start_on_a_full_disk_serves_reads_and_refuses_writes() -> None:
@@ -409,9 +433,9 @@ def test_a_start_on_a_full_disk_serves_reads_and_refuses_writes() -> None:
     count = _write_until_full(journal, made)
     journal.sync()
     journal = reopened(disk, journal)
-    held = journal.recovered["a"]
-    assert len(held.index.chunks) == count
-    assert journal.read(held.index.record_locations[-1])
+    held = journal.recovered_logs["a"]
+    assert len(held.log_index.chunks) == count
+    assert journal.read_chunk(held.log_index.record_locations[-1])
     with pytest.raises(StorageFull):
         journal.write(made[count : count + 40])
 
@@ -421,20 +445,20 @@ def test_a_segment_prepared_ahead_is_used() -> None:
     journal = opened(disk)
     journal.write(begin("a"))
     journal.prepare()
-    assert "spare" not in disk.names(DIRECTORY)
+    assert "spare" not in disk.list_directory(DIRECTORY)
     made = entries("a", 40)
     for record in made[:20]:
         journal.write([record])
     journal.prepare()
     journal.prepare()
-    assert "spare" in disk.names(DIRECTORY)
+    assert "spare" in disk.list_directory(DIRECTORY)
     allocations = disk.log.count("allocate")
     disk.capacity = 0
     for record in made[20:]:
         journal.write([record])
-    assert numbers(disk, DIRECTORY) == [1, 2]
+    assert list_segment_numbers(disk, DIRECTORY) == [1, 2]
     assert disk.log.count("allocate") == allocations + 1
-    assert "spare" not in disk.names(DIRECTORY)
+    assert "spare" not in disk.list_directory(DIRECTORY)
 
 
 @pytest.fixture
@@ -468,14 +492,14 @@ def test_a_real_disk_that_is_full_is_told_apart_from_one_that_fails(small_disk: 
     journal.sync()
     journal.close()
     journal = Journal.open(small_disk, OWNER, segment_bytes=256 << 10)
-    locations = journal.recovered["a"].index.record_locations
+    locations = journal.recovered_logs["a"].log_index.record_locations
     assert len(locations) == count > 10
-    assert journal.read(locations[-1])
+    assert journal.read_chunk(locations[-1])
     filler.unlink()
     if os.path.ismount(small_disk):
         journal.write(made[count : count + 20])
         journal.sync()
-        assert journal.read(locations[0])
+        assert journal.read_chunk(locations[0])
     journal.close()
 
 
@@ -515,7 +539,7 @@ def test_a_disk_that_cannot_reserve_for_another_reason_breaks_the_journal(tmp_pa
 
 def test_a_part_whose_segments_were_removed_meanwhile_is_missed_and_ends_nothing(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path, OWNER, segment_bytes=256 << 10)
-    position = origin("shop")
+    position = initial_bookmark("shop")
     part = UnindexedRange(LogBase(position, Members(())), position, 7, 8)
     with pytest.raises(Corrupt, match="a segment file is missing"):
         journal.read_unindexed_chunks("shop", part, position, 1000)

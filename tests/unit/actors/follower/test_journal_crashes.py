@@ -47,7 +47,7 @@ class Life:
     def start(self) -> Journal:
         """Opens the journal; it must hold `certain` and a prefix of `uncertain`, and then that is certain."""
         journal = opened(self.disk)
-        self._stored, self._written, self._reached = journal.recovered, [], journal.newest_segment
+        self._stored, self._written, self._reached = journal.recovered_logs, [], journal.newest_segment
         found = observe(journal)
         state = copied(self.certain)
         reached = [copied(state)]
@@ -102,7 +102,7 @@ class Life:
         self.uncertain = []
         for record, location in self._written:
             state = self._stored.setdefault(record.database, RecoveredLog(record.database))
-            state.apply(record.change, location)
+            state.apply_change(record.change, location)
             self._reached = location.segment
         self._written = []
         if self.random.random() < 0.3:

@@ -10,19 +10,24 @@ import pytest
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, begin, entries, observe, opened, position_of
 
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, describe, encode
-from raylite.actors.core.log_effects import StoreChunk, StoreDropped, StorePromise
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode, parse_chunk_metadata
+from raylite.actors.core.log_effects import StoreChunk, StoreDatabaseDeleted, StorePromisedEpoch
 from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import (
     RECORD_HEADER_BYTES,
     JournalRecord,
     RecordEncoder,
-    StoreJoined,
+    StoreFollowerJoined,
     encode_record_fields,
 )
-from raylite.actors.follower.segment import BLOCK_BYTES, FIRST_RECORD_OFFSET, numbers, segment_path
-from raylite.policies.bookmark import origin
+from raylite.actors.follower.segment import (
+    BLOCK_BYTES,
+    FIRST_RECORD_OFFSET,
+    list_segment_numbers,
+    segment_path,
+)
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 
 
@@ -42,7 +47,7 @@ def stored(disk: Disk, *batches: list[JournalRecord]) -> list[list[RecordLocatio
 
 
 def given_up(journal: Journal) -> set[str]:
-    return {database for database, held in journal.recovered.items() if held.discarded}
+    return {database for database, held in journal.recovered_logs.items() if held.is_discarded_as_corrupt}
 
 
 def three_segments(disk: Disk) -> tuple[RecordLocation, ...]:
@@ -59,7 +64,7 @@ def test_every_flipped_byte_of_a_record_gives_up_its_database_at_least_and_chang
     expected = observe(opened(whole.copy()))
     for index, location in enumerate(locations):
         head = range(RECORD_HEADER_BYTES + 1)  # the ids have one character
-        for at in (*head, *range(head.stop, location.size, 11)):
+        for at in (*head, *range(head.stop, location.size_bytes, 11)):
             disk = whole.copy()
             disk.flip(segment(2), location.offset + at, 1 << at % 8)
             journal = opened(disk)
@@ -73,12 +78,12 @@ def test_every_flipped_byte_of_a_record_gives_up_its_database_at_least_and_chang
 @pytest.mark.parametrize("kind", ["promise", "chunk"])
 def test_a_record_that_turns_up_in_another_ones_place_is_damage(kind: str) -> None:
     disk = Disk()
-    changes = [JournalRecord("a", StorePromise(8)), JournalRecord("a", StorePromise(9))]
+    changes = [JournalRecord("a", StorePromisedEpoch(8)), JournalRecord("a", StorePromisedEpoch(9))]
     two = changes if kind == "promise" else entries("a", 2)
     (found,) = stored(disk, begin("a") + two + begin("b"))
     first, second = found[3:5]
     content = disk.bytes_of(segment(1))
-    for index in range(first.size):
+    for index in range(first.size_bytes):
         disk.flip(
             segment(1), first.offset + index, content[first.offset + index] ^ content[second.offset + index]
         )
@@ -97,44 +102,46 @@ def test_a_chunk_whose_bytes_do_not_continue_the_log_is_damage_though_its_checks
 def test_what_was_given_up_stays_so_even_if_the_damage_heals() -> None:
     disk = Disk()
     location = three_segments(disk)[-1]
-    disk.flip(segment(2), location.offset + location.size - 1)
+    disk.flip(segment(2), location.offset + location.size_bytes - 1)
     opened(disk).close()
-    disk.flip(segment(2), location.offset + location.size - 1)
+    disk.flip(segment(2), location.offset + location.size_bytes - 1)
     journal = opened(disk)
     assert given_up(journal) == {"b"}
-    journal.write([JournalRecord("b", StoreJoined("again")), *entries("b", 1)])
+    journal.write([JournalRecord("b", StoreFollowerJoined("again")), *entries("b", 1)])
     journal.sync()
     journal.close()
-    disk.flip(segment(2), location.offset + location.size - 1)
-    held = opened(disk).recovered["b"]
-    assert (held.discarded, held.incarnation, len(held.index.chunks)) == (False, "again", 1)
+    disk.flip(segment(2), location.offset + location.size_bytes - 1)
+    held = opened(disk).recovered_logs["b"]
+    assert (held.is_discarded_as_corrupt, held.incarnation, len(held.log_index.chunks)) == (False, "again", 1)
 
 
 def test_damage_to_what_a_deleted_database_once_held_concerns_nobody() -> None:
     disk = Disk()
-    (found,) = stored(disk, [*begin("a"), *entries("a", 2), JournalRecord("a", StoreDropped()), *begin("b")])
-    disk.flip(segment(1), found[3].offset + found[3].size - 1)
+    (found,) = stored(
+        disk, [*begin("a"), *entries("a", 2), JournalRecord("a", StoreDatabaseDeleted()), *begin("b")]
+    )
+    disk.flip(segment(1), found[3].offset + found[3].size_bytes - 1)
     journal = opened(disk)
     assert given_up(journal) == set()
-    assert journal.recovered["a"].dropped
+    assert journal.recovered_logs["a"].is_database_deleted
 
 
 def test_a_deleted_database_stays_deleted_whoever_else_is_damaged() -> None:
     for index in (3, -1):
         disk = Disk()
         (found,) = stored(
-            disk, [*begin("a"), *entries("a", 2), JournalRecord("a", StoreDropped()), *begin("b")]
+            disk, [*begin("a"), *entries("a", 2), JournalRecord("a", StoreDatabaseDeleted()), *begin("b")]
         )
         disk.flip(segment(1), found[index].offset)
         journal = opened(disk)
         assert given_up(journal) == {"b"}
-        assert journal.recovered["a"].dropped
+        assert journal.recovered_logs["a"].is_database_deleted
 
 
 def test_a_lost_record_of_a_database_with_no_other_record_there_counts_for_every_database() -> None:
     disk = Disk()
     stored(disk, begin("old") + begin("rare"))
-    (found,) = stored(disk, [JournalRecord("rare", StorePromise(7)), *begin("a"), *entries("a", 1)])
+    (found,) = stored(disk, [JournalRecord("rare", StorePromisedEpoch(7)), *begin("a"), *entries("a", 1)])
     disk.flip(segment(2), found[0].offset)
     assert given_up(opened(disk)) == {"old", "rare", "a"}
 
@@ -143,7 +150,9 @@ def test_a_lost_record_of_a_database_that_has_another_there_spares_databases_els
     disk = Disk()
     stored(disk, begin("old") + begin("b"))
     found = stored(
-        disk, [JournalRecord("b", StorePromise(7))], [JournalRecord("b", StorePromise(8)), *begin("a")]
+        disk,
+        [JournalRecord("b", StorePromisedEpoch(7))],
+        [JournalRecord("b", StorePromisedEpoch(8)), *begin("a")],
     )
     disk.flip(segment(2), found[0][0].offset)
     assert given_up(opened(disk)) == {"a", "b"}
@@ -170,7 +179,7 @@ def test_both_headers_damaged_gives_up_all_that_was_known_by_then(number: int, l
     for _ in range(2):
         journal = opened(disk)
         assert given_up(journal) == lost
-        assert ("old" in journal.recovered) == (number > 1)
+        assert ("old" in journal.recovered_logs) == (number > 1)
         journal.close()
 
 
@@ -182,7 +191,7 @@ def test_a_segment_that_is_gone_gives_up_all_that_was_known_by_then(number: int,
     for _ in range(2):
         journal = opened(disk)
         assert given_up(journal) == lost
-        assert ("old" in journal.recovered) == (number > 1)
+        assert ("old" in journal.recovered_logs) == (number > 1)
         journal.close()
 
 
@@ -204,7 +213,7 @@ def test_the_newest_data_counts_as_protected_once_the_journal_has_been_idle() ->
     journal.write_sync_mark()
     assert not journal.needs_sync_mark
     disk.lose_power()
-    disk.flip(segment(1), location.offset + location.size - 1)
+    disk.flip(segment(1), location.offset + location.size_bytes - 1)
     assert given_up(opened(disk)) == {"a"}
 
 
@@ -215,7 +224,7 @@ def test_later_records_protect_what_was_synced_before_them() -> None:
     journal.sync()
     journal.write(begin("b"))
     disk.kill()
-    disk.flip(segment(1), first.offset + first.size - 1)
+    disk.flip(segment(1), first.offset + first.size_bytes - 1)
     assert given_up(opened(disk)) == {"a"}
 
 
@@ -230,7 +239,7 @@ def test_an_unsynced_batch_of_which_a_part_is_missing_is_a_torn_tail_and_nobody_
     disk.flip(segment(1), locations[1].offset + 60)
     journal = opened(disk)
     assert not given_up(journal)
-    assert len(journal.recovered["a"].index.chunks) == 2
+    assert len(journal.recovered_logs["a"].log_index.chunks) == 2
 
 
 def test_records_of_a_torn_tail_do_not_come_back_behind_what_is_written_next() -> None:
@@ -238,12 +247,12 @@ def test_records_of_a_torn_tail_do_not_come_back_behind_what_is_written_next() -
     journal = opened(disk)
     journal.write(begin("a") + begin("b"))
     journal.sync()
-    lost = journal.write([*entries("a", 1), JournalRecord("b", StorePromise(9))])
+    lost = journal.write([*entries("a", 1), JournalRecord("b", StorePromisedEpoch(9))])
     disk.kill()
     disk.flip(segment(1), lost[0].offset + 60)
     for _ in range(3):
         journal = opened(disk)
-        assert journal.recovered["b"].promised == 1
+        assert journal.recovered_logs["b"].promised_epoch == 1
         assert not given_up(journal)
         disk.lose_power()
 
@@ -252,7 +261,7 @@ def test_a_page_made_to_look_like_a_record_is_not_read_as_one() -> None:
     """Its writer knows all but the salt."""
     probe = Disk()
     (found,) = stored(probe, begin("a") + entries("a", 1, size=4096))
-    inside = found[-1].offset + found[-1].size - 4096
+    inside = found[-1].offset + found[-1].size_bytes - 4096
     forged = RecordEncoder(1, b"guessed!", inside, inside, set())
     for record in begin("victim"):
         forged.add(encode_record_fields(record))
@@ -261,25 +270,25 @@ def test_a_page_made_to_look_like_a_record_is_not_read_as_one() -> None:
         ChunkPages((1,), (forged.to_bytes().ljust(4096, b"\0"),)),
     )
     disk = Disk()
-    chunk = JournalRecord("a", StoreChunk(describe(origin("a"), encoded), encoded))
+    chunk = JournalRecord("a", StoreChunk(parse_chunk_metadata(initial_bookmark("a"), encoded), encoded))
     (found,) = stored(disk, [*begin("a"), chunk])
     disk.flip(segment(1), found[-1].offset)
     journal = opened(disk)
-    assert given_up(journal) == set(journal.recovered) == {"a"}
+    assert given_up(journal) == set(journal.recovered_logs) == {"a"}
 
 
 def test_reading_a_damaged_chunk_raises() -> None:
     disk = Disk()
     journal = opened(disk)
     location = journal.write(begin("a") + entries("a", 1))[-1]
-    for offset in range(location.offset, location.offset + location.size, 7):
+    for offset in range(location.offset, location.offset + location.size_bytes, 7):
         disk.flip(segment(1), offset)
         with pytest.raises(Corrupt):
-            journal.read(location)
+            journal.read_chunk(location)
         disk.flip(segment(1), offset)
-    assert len(journal.read(location)) > 512
+    assert len(journal.read_chunk(location)) > 512
     with pytest.raises(Corrupt, match="invalid record header"):
-        journal.read(RecordLocation(1, location.offset + 1, location.size - 1))
+        journal.read_chunk(RecordLocation(1, location.offset + 1, location.size_bytes - 1))
 
 
 def test_a_block_that_the_disk_cannot_read_is_damage_and_spares_databases_elsewhere() -> None:
@@ -290,8 +299,8 @@ def test_a_block_that_the_disk_cannot_read_is_damage_and_spares_databases_elsewh
     journal = opened(disk)
     assert given_up(journal) == {"a", "b"}
     with pytest.raises(Corrupt, match="unreadable"):
-        journal.read(found[-2])
-    assert journal.read(found[-3])
+        journal.read_chunk(found[-2])
+    assert journal.read_chunk(found[-3])
 
 
 def test_a_file_that_is_gone_makes_reading_raise() -> None:
@@ -300,7 +309,7 @@ def test_a_file_that_is_gone_makes_reading_raise() -> None:
     location = journal.write(begin("a") + entries("a", 1))[-1]
     disk.remove(segment(1))
     with pytest.raises(Corrupt, match="segment file is missing"):
-        journal.read(location)
+        journal.read_chunk(location)
 
 
 def test_a_journal_of_a_later_version_is_refused_and_left_alone() -> None:
@@ -316,4 +325,4 @@ def test_a_journal_of_a_later_version_is_refused_and_left_alone() -> None:
     with pytest.raises(UnsupportedVersion, match="version 2"):
         opened(disk)
     assert disk.bytes_of(segment(1)) == before
-    assert numbers(disk, DIRECTORY) == [1]
+    assert list_segment_numbers(disk, DIRECTORY) == [1]

@@ -17,7 +17,7 @@ from raylite.actors.core.log_effects import StoreChunk
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.quorum import Member, Members
 
 MEMBERS = Members((Member("follower:1", "mine"),))
@@ -33,13 +33,13 @@ class Leader:
         self._begin()
 
     def _begin(self) -> None:
-        self.base = self.committed = origin(self.database)
+        self.base = self.committed = initial_bookmark(self.database)
         self.log: list[StoreChunk] = []
 
     @property
     def positions(self) -> list[Bookmark]:
         """Where whole entries end, the base first."""
-        return [self.base, *(one.chunk.position for one in self.log if one.chunk.last)]
+        return [self.base, *(one.chunk.position for one in self.log if one.chunk.is_last_in_entry)]
 
     async def meet(self, life: Life) -> None:
         """The next process gives a lease; without one it would make a promise wait for that of the last one."""
@@ -82,7 +82,7 @@ class Leader:
             )
             self._begin()
 
-    def _write(self) -> m.ToFollower:
+    def _write(self) -> m.FollowerRequest:
         previous = self.positions[-1]
         size = self._random.choice((512, 2048, 4096))
         made = entry(self.database, previous, epoch=self.epoch, chunks=self._random.randint(1, 3), size=size)
@@ -98,17 +98,17 @@ class Leader:
             [one.encoded for one in chunks], position, self.committed,
         )  # fmt: skip
 
-    def _confirm(self) -> m.ToFollower:
+    def _confirm(self) -> m.FollowerRequest:
         positions = self.positions
         known = [one for one in positions if one.sequence >= self.committed.sequence]
         self.committed = self._random.choice(known)
         return self._append(positions[-1], [])
 
-    def _reign(self) -> m.ToFollower:
+    def _reign(self) -> m.FollowerRequest:
         """The next leader; it may have less than the one before, but for what is confirmed."""
         self.epoch, self.number = self.epoch + 1, self.number + 1
         if self._random.random() < 0.7:
-            ends = [count for count, one in enumerate(self.log, 1) if one.chunk.last]
+            ends = [count for count, one in enumerate(self.log, 1) if one.chunk.is_last_in_entry]
             kept = [
                 end for end in ends if self.log[end - 1].chunk.position.sequence >= self.committed.sequence
             ]
@@ -116,11 +116,11 @@ class Leader:
                 del self.log[self._random.choice(kept) :]
         return m.Promise(self.database, self.incarnation, self.number, self.epoch, "directory")
 
-    def _trim(self) -> m.ToFollower:
+    def _trim(self) -> m.FollowerRequest:
         positions = [one for one in self.positions if one.sequence <= self.committed.sequence]
         return m.Compact(self.database, self.incarnation, self._random.choice(positions))
 
-    def _rebase(self) -> m.ToFollower:
+    def _rebase(self) -> m.FollowerRequest:
         """Now and then the follower has missed so much that it begins anew, far behind all that it has."""
         self.number += 1
         base = LogBase(self.committed, MEMBERS, ((1, 1),), 7)

@@ -16,11 +16,11 @@ from raylite.actors.follower.records import JournalRecord, RecordFields
 from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
 
-QUARANTINE = DIRECTORY / quarantine.FOLDER
+QUARANTINE = DIRECTORY / quarantine.QUARANTINE_FOLDER_NAME
 
 
 def contents(disk, folder):
-    return {name: disk.bytes_of(folder / name) for name in disk.names(folder)}
+    return {name: disk.bytes_of(folder / name) for name in disk.list_directory(folder)}
 
 
 def damaged(part="record"):
@@ -28,13 +28,13 @@ def damaged(part="record"):
     disk, path = Disk(), segment(2)
     last = three_segments(disk)[-1]
     if part == "record":
-        disk.flip(path, last.offset + last.size - 1)
+        disk.flip(path, last.offset + last.size_bytes - 1)
     elif part == "header":
         disk.flip(path, 9)
         disk.flip(path, segments.BLOCK_BYTES + 9)
     else:
         checkpoint.write(disk, DIRECTORY, Checkpoint(1, ()))
-        disk.flip(path := DIRECTORY / checkpoint.NAME, 12)
+        disk.flip(path := DIRECTORY / checkpoint.FILE_NAME, 12)
     return disk, disk.bytes_of(path)
 
 
@@ -72,7 +72,7 @@ def test_intact_journal_has_no_quarantine():
     disk = Disk()
     three_segments(disk)
     assert not given_up(opened(disk))
-    assert disk.names(QUARANTINE) == []
+    assert disk.list_directory(QUARANTINE) == []
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_quarantine_drops_its_oldest_files_at_the_limit(monkeypatch, limit, valu
     monkeypatch.setattr(limits, limit, value)
     disk, _ = damaged()
     opened(disk)
-    assert [int(name[:16], 16) for name in disk.names(QUARANTINE)] == [2, 3]
+    assert [int(name[:16], 16) for name in disk.list_directory(QUARANTINE)] == [2, 3]
 
 
 def later_chunk(disk, patch):

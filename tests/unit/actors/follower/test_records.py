@@ -12,26 +12,26 @@ from hypothesis import strategies as st
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.chunk import EntryKind as ChunkKind
 from raylite.actors.core.log_effects import (
-    StoreBase,
-    StoreBootstrap,
     StoreChunk,
-    StoreCommitted,
-    StoreDiscarded,
-    StoreDropped,
-    StorePromise,
-    StoreTruncate,
+    StoreCommitPosition,
+    StoreDatabaseDeleted,
+    StoreInitialMembers,
+    StoreLogBase,
+    StoreLogDiscarded,
+    StoreLogTruncation,
+    StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.records import (
     POSITION_BYTES,
     SYNCED,
-    Change,
+    JournalChange,
     JournalRecord,
     RecordEncoder,
     RecordFields,
     RecordHeader,
     RecordKind,
-    StoreJoined,
+    StoreFollowerJoined,
     decode_change,
     decode_position,
     decode_record_header,
@@ -44,7 +44,7 @@ from raylite.actors.follower.segment import (
     decode_header,
     encode_header,
 )
-from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_BYTES, Bookmark, origin
+from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_ID_BYTES, Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.quorum import Member, Members
 
@@ -53,23 +53,24 @@ positions = st.builds(
     Bookmark,
     st.integers(0, (1 << 32) - 1),
     st.integers(0, (1 << 64) - 1),
-    st.binary(min_size=HISTORY_BYTES, max_size=HISTORY_BYTES),
+    st.binary(min_size=HISTORY_ID_BYTES, max_size=HISTORY_ID_BYTES),
     st.binary(min_size=DIGEST_BYTES, max_size=DIGEST_BYTES),
 )
 members = st.builds(
     Members, st.lists(st.builds(Member, st.text(), st.text()), max_size=5).map(tuple[Member, ...])
 )
-changes: st.SearchStrategy[Change] = st.one_of(
-    st.builds(StoreCommitted, positions),
-    st.builds(StorePromise, st.integers(0, (1 << 32) - 1)),
-    st.builds(StoreTruncate, positions),
-    st.builds(StoreBootstrap, members),
+changes: st.SearchStrategy[JournalChange] = st.one_of(
+    st.builds(StoreCommitPosition, positions),
+    st.builds(StorePromisedEpoch, st.integers(0, (1 << 32) - 1)),
+    st.builds(StoreLogTruncation, positions),
+    st.builds(StoreInitialMembers, members),
     st.builds(
-        StoreBase, st.builds(LogBase, positions, members, st.just(((1, 7), (3, 9))), st.integers(0, 1 << 50))
+        StoreLogBase,
+        st.builds(LogBase, positions, members, st.just(((1, 7), (3, 9))), st.integers(0, 1 << 50)),
     ),
-    st.builds(StoreJoined, st.text(min_size=1)),
-    st.just(StoreDiscarded()),
-    st.just(StoreDropped()),
+    st.builds(StoreFollowerJoined, st.text(min_size=1)),
+    st.just(StoreLogDiscarded()),
+    st.just(StoreDatabaseDeleted()),
 )
 records = st.builds(JournalRecord, st.text(min_size=1, max_size=60), changes)
 
@@ -89,12 +90,20 @@ def test_records_come_back_as_they_were_one_behind_the_other(made: list[JournalR
     for record, location in zip(made, locations, strict=True):
         head = head_of(data, index, offset + index)
         seen.add(record.database)
-        assert (head.database, head.databases, head.synced) == (record.database, len(seen), 77)
-        assert (location.segment, location.offset, location.size) == (3, head.start, head.end - head.start)
-        payload = memoryview(data)[head.payload - offset : head.end - offset]
+        assert (head.database, head.segment_database_count, head.synced_offset) == (
+            record.database,
+            len(seen),
+            77,
+        )
+        assert (location.segment, location.offset, location.size_bytes) == (
+            3,
+            head.start_offset,
+            head.end_offset - head.start_offset,
+        )
+        payload = memoryview(data)[head.payload_offset - offset : head.end_offset - offset]
         assert decode_change(head.kind, payload) == record.change
-        index += location.size
-    assert (index, encoder.end) == (len(data), offset + len(data))
+        index += location.size_bytes
+    assert (index, encoder.end_offset) == (len(data), offset + len(data))
 
 
 @given(positions, st.binary())
@@ -105,11 +114,11 @@ def test_a_chunk_is_its_place_and_its_bytes(position: Bookmark, encoded: bytes) 
     encoder.add(parts)
     data = encoder.to_bytes()
     head = head_of(data, 0, 0)
-    assert parts.size == len(data) == head.end
-    assert decode_position(memoryview(data)[head.payload :]) == position
+    assert parts.size_bytes == len(data) == head.end_offset
+    assert decode_position(memoryview(data)[head.payload_offset :]) == position
     with pytest.raises(Corrupt, match="27 bytes"):
-        decode_position(memoryview(data)[head.payload :][:27])
-    assert data[head.payload + POSITION_BYTES :] == encoded
+        decode_position(memoryview(data)[head.payload_offset :][:27])
+    assert data[head.payload_offset + POSITION_BYTES :] == encoded
 
 
 @given(records, st.data())
@@ -119,7 +128,7 @@ def test_a_record_passes_only_in_its_own_place_with_its_own_salt_and_whole(
     encoder = RecordEncoder(1, SALT, 500, 0, set())
     encoder.add(encode_record_fields(record))
     encoded = encoder.to_bytes()
-    size = head_of(encoded, 0, 500).payload - 500
+    size = head_of(encoded, 0, 500).payload_offset - 500
     assert decode_record_header(memoryview(encoded), 0, 501, SALT) is None
     assert decode_record_header(memoryview(encoded), 0, 500, b"another!") is None
     assert decode_record_header(memoryview(encoded)[: size - 1], 0, 500, SALT) is None
@@ -134,16 +143,21 @@ def test_whatever_bytes_a_payload_has_it_is_a_change_or_corrupt(kind: int, paylo
         change = decode_change(kind, memoryview(payload))
     except Corrupt:
         return
-    assert kind not in (RecordKind.CHUNK, RecordKind.SYNCED)
+    assert kind not in (RecordKind.CHUNK, RecordKind.SYNC_MARK)
     assert kind in tuple(RecordKind)
-    assert isinstance(change, Change)
+    assert isinstance(change, JournalChange)
 
 
 def test_a_mark_names_no_database_and_counts_for_none() -> None:
     encoder = RecordEncoder(1, SALT, 0, 40, {b"a"})
     encoder.add(SYNCED)
     head = head_of(encoder.to_bytes(), 0, 0)
-    assert (head.kind, head.database, head.databases, head.synced) == (RecordKind.SYNCED, "", 1, 40)
+    assert (head.kind, head.database, head.segment_database_count, head.synced_offset) == (
+        RecordKind.SYNC_MARK,
+        "",
+        1,
+        40,
+    )
 
 
 def test_a_segments_header_is_read_from_either_copy_and_only_under_its_own_number() -> None:
@@ -170,13 +184,14 @@ def test_a_record_of_a_later_version_is_refused_not_taken_for_damage() -> None:
 
 def test_a_record_of_a_database_whose_id_is_no_text_is_no_record() -> None:
     encoder = RecordEncoder(1, b"saltsalt", 0, 0, set())
-    encoder.add(RecordFields(RecordKind.DISCARDED, b"\xff\xfe"))
+    encoder.add(RecordFields(RecordKind.LOG_DISCARDED, b"\xff\xfe"))
     assert decode_record_header(memoryview(encoder.to_bytes()), 0, 0, b"saltsalt") is None
 
 
 @pytest.mark.parametrize(
-    "kind", [RecordKind.COMMITTED, RecordKind.TRUNCATED, RecordKind.DISCARDED, RecordKind.DROPPED]
+    "kind",
+    [RecordKind.COMMITTED, RecordKind.TRUNCATED, RecordKind.LOG_DISCARDED, RecordKind.DATABASE_DELETED],
 )
 def test_a_payload_that_is_longer_than_its_kind_has_is_refused(kind: RecordKind) -> None:
     with pytest.raises(Corrupt):
-        decode_change(kind, memoryview(origin("a").pack() + b"x"))
+        decode_change(kind, memoryview(initial_bookmark("a").pack() + b"x"))

@@ -24,16 +24,16 @@ from tests.unit.log_model import (
 )
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.log_effects import StoreBase
+from raylite.actors.core.log_effects import StoreLogBase
 from raylite.actors.core.log_index import LogBase, RecordLocation
 from raylite.actors.follower import checkpoint
 from raylite.actors.follower.checkpoint import make_tombstone
 from raylite.actors.follower.log_store import LogStore
-from raylite.actors.follower.records import JournalRecord, StoreJoined
+from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined
 from raylite.actors.follower.segment import segment_path
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import WriteBatcher
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import StorageFailed
 from raylite.policies.query import Failure
 from raylite.policies.quorum import Member, Members
@@ -68,7 +68,7 @@ class Life:
         if not task.cancelled() and (error := task.exception()):
             self.crashes.append(error)
 
-    def ask(self, message: m.ToFollower) -> asyncio.Future[Payload]:
+    def ask(self, message: m.FollowerRequest) -> asyncio.Future[Payload]:
         """Its answer, which may wait."""
         answer: asyncio.Future[Payload]
         received = self.logs.receive(message)
@@ -83,7 +83,7 @@ class Life:
 
 def append(first: int, end: int, *, number: int = 0, committed: int = 0, epoch: int = 1) -> m.Append:
     """Some entries of database a, from its leader of this epoch."""
-    positions = [origin("a"), *map(position_of, ENTRIES)]
+    positions = [initial_bookmark("a"), *map(position_of, ENTRIES)]
     encoded = [chunk_of(one).encoded for one in ENTRIES[first:end]]
     return m.Append(
         "a", INCARNATION, number or end, epoch, "directory", positions[first], encoded,
@@ -123,7 +123,7 @@ def test_what_comes_in_one_turn_is_synced_once_and_answered_in_order_after_that(
 
     play(disk, body)
     disk.lose_power()
-    assert len(opened(disk).recovered["a"].index.chunks) == 10
+    assert len(opened(disk).recovered_logs["a"].log_index.chunks) == 10
 
 
 def test_an_answer_for_which_nothing_was_written_touches_no_disk() -> None:
@@ -160,7 +160,7 @@ def test_a_full_disk_takes_what_trims_a_log_however_many_reigns_that_log_tells_o
     )
 
     async def main() -> None:
-        stored(disk, [*begin("a"), JournalRecord("a", StoreBase(reigns))])
+        stored(disk, [*begin("a"), JournalRecord("a", StoreLogBase(reigns))])
         life, end, answer = Life(disk, 1 << 20), reigns.position, None
         disk.capacity = 0
         for one in made[1:]:
@@ -186,7 +186,7 @@ def test_a_full_disk_gives_back_what_nobody_needs() -> None:
     async def main() -> None:
         stored(disk, begin("a"))
         life = Life(disk, 24 << 10)
-        trimmed = end = origin("a")
+        trimmed = end = initial_bookmark("a")
         for one in entries("a", 100, size=1024):
             position = position_of(one)
             sent = m.Append("a", INCARNATION, 1, 300, "", end, [chunk_of(one).encoded], position, end)
@@ -222,17 +222,19 @@ def test_a_full_disk_takes_no_append_and_changes_no_log_and_goes_on_once_there_i
     async def body(life: Life) -> None:
         await life.ask(append(0, 1))
         disk.capacity = 0
-        joined, end = await life.ask(m.Join("b")), origin("b")
+        joined, end = await life.ask(m.Join("b")), initial_bookmark("b")
         assert isinstance(joined, m.Joined)
         answers: list[Payload] = []
         for one in map(chunk_of, entries("b", 60)):
             position = one.chunk.position
-            sent = m.Append("b", joined.incarnation, 7, 1, "", end, [one.encoded], position, origin("b"))
+            sent = m.Append(
+                "b", joined.incarnation, 7, 1, "", end, [one.encoded], position, initial_bookmark("b")
+            )
             answers.append(await life.ask(sent))
             end = position
         assert isinstance(answers[0], m.Appended)
         assert answers[-1] == m.DiskFull("b", 7, 1)
-        assert life.logs.full
+        assert life.logs.disk_full_error
         assert await life.ask(append(1, 2)) == m.DiskFull("a", 2, 1)
         beat = await life.ask(append(1, 1, number=3, committed=1))
         assert isinstance(beat, m.Appended)
@@ -242,13 +244,13 @@ def test_a_full_disk_takes_no_append_and_changes_no_log_and_goes_on_once_there_i
         assert promised.tail == position_of(ENTRIES[0])
         disk.capacity = 1 << 30
         life.logs.tick(10.0)
-        assert life.logs.full is None
+        assert life.logs.disk_full_error is None
         assert isinstance(await life.ask(append(1, 2, epoch=2)), m.Appended)
 
     assert not play(disk, body).crashes
     disk.lose_power()
-    found = opened(disk).recovered["a"]
-    assert (found.promised, len(found.index.chunks)) == (2, 2)
+    found = opened(disk).recovered_logs["a"]
+    assert (found.promised_epoch, len(found.log_index.chunks)) == (2, 2)
 
 
 def test_a_disk_without_any_room_refuses_each_request_that_would_change_something() -> None:
@@ -318,14 +320,14 @@ def test_closing_answers_and_keeps_what_waits() -> None:
 
     play(disk, body)
     disk.lose_power()
-    assert len(opened(disk).recovered["a"].index.chunks) == 5
+    assert len(opened(disk).recovered_logs["a"].log_index.chunks) == 5
 
 
 def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_served() -> None:
     """Found by the simulated system, seed 22: the follower died of it at every start, and with it all its databases."""
     disk = Disk()
     (joined, *_) = stored(disk, begin("b"))[0]
-    disk.flip(segment_path(DIRECTORY, joined.segment), joined.offset + joined.size - 1)
+    disk.flip(segment_path(DIRECTORY, joined.segment), joined.offset + joined.size_bytes - 1)
 
     async def body(life: Life) -> None:
         assert life.logs.corrupt_database_ids == ["b"]
@@ -338,7 +340,7 @@ def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_ser
 @pytest.mark.parametrize("begins", [False, True])
 def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_are_gone(begins: bool) -> None:
     """What is left of it could be the end of another one, whose beginning is in the checkpoint."""
-    disk, positions = Disk(), [origin("b"), *map(position_of, entries("b", 3))]
+    disk, positions = Disk(), [initial_bookmark("b"), *map(position_of, entries("b", 3))]
     written: list[tuple[JournalRecord, RecordLocation]] = []
 
     async def body(life: Life) -> None:
@@ -364,11 +366,11 @@ def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_a
         await body(life)
 
     play(disk, fill_first)
-    change = StoreBase if begins else StoreJoined
+    change = StoreLogBase if begins else StoreFollowerJoined
     (location,) = (at for one, at in written if one.database == "b" and isinstance(one.change, change))
     disk.kill()
-    disk.flip(segment_path(DIRECTORY, location.segment), location.offset + location.size - 1)
-    assert opened(disk).recovered["b"].discarded
+    disk.flip(segment_path(DIRECTORY, location.segment), location.offset + location.size_bytes - 1)
+    assert opened(disk).recovered_logs["b"].is_discarded_as_corrupt
 
 
 async def _fill(life: Life) -> None:
@@ -393,7 +395,9 @@ async def _written(life: Life, database: str) -> m.Compact:
     await life.ask(m.Bootstrap(database, incarnation, Members((Member("follower:1", incarnation),))))
     position = one.chunk.position
     await life.ask(
-        m.Append(database, incarnation, 1, 1, "", origin(database), [one.encoded], position, position)
+        m.Append(
+            database, incarnation, 1, 1, "", initial_bookmark(database), [one.encoded], position, position
+        )
     )
     return m.Compact(database, incarnation, position)
 
@@ -412,7 +416,10 @@ def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
         )
         found = checkpoint.read(disk, DIRECTORY)
         assert found is not None
-        assert (found.first, set(found.databases)) == (whole.first, set(whole.databases))
+        assert (found.first_segment, set(found.database_entries)) == (
+            whole.first_segment,
+            set(whole.database_entries),
+        )
 
     async def body(life: Life) -> None:
         trims = {name: await _written(life, name) for name in "bcde"}
@@ -451,10 +458,10 @@ def test_compaction_waits_for_an_untrimmed_log_and_visits_no_idle_one(
         life.logs.tick(30.0)
         with monkeypatch.context() as patch:
             for name in ("idle", "late"):
-                patch.delattr(life.logs._logs[name], "stored")  # any visit raises
+                patch.delattr(life.logs._logs[name], "stored_log")  # any visit raises
             await life.ask(m.Join("new"))
             life.logs.tick(40.0)
-        monkeypatch.delattr(life.logs._logs["idle"], "stored")
+        monkeypatch.delattr(life.logs._logs["idle"], "stored_log")
         await life.ask(pinning)
         life.logs.tick(50.0)
         assert life.journal.oldest_segment == life.journal.newest_segment

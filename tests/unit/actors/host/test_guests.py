@@ -10,10 +10,10 @@ from tests.unit.virtual_loop import run
 
 from raylite.actors.host import guest, guests
 from raylite.actors.host.guests import GuestSupervisor
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
-from raylite.policies.hosting import Assignments
+from raylite.policies.hosting import HostAssignments
 from raylite.policies.quorum import Members
 from raylite.policies.system import PrimaryConfig, primary_name
 
@@ -22,13 +22,13 @@ class Service:
     """Stands in for a primary. It opens in a second, and stops once `may_stop` is set."""
 
     def __init__(self, config, _settings, surroundings, hosting):
-        self.name, self.surroundings, self.responder = primary_name(config.database), surroundings, self
+        self.name, self.environment, self.query_responder = primary_name(config.database), surroundings, self
         self.is_fenced = self.is_stopped = False
         self.may_stop = asyncio.Event()
         self.may_stop.set()
         hosting.host.started.append(self)
 
-    def join_host(self, _totals):
+    def share_totals_with_host(self, _totals):
         pass
 
     async def up(self):
@@ -45,7 +45,7 @@ class Service:
 class Host:
     def __init__(self):
         self.started, self.tasks = [], []
-        self.surroundings = self.settings = self.responder = None
+        self.environment = self.settings = self.query_responder = None
         self.guests = GuestSupervisor(self, SimpleNamespace(host=self), lambda: None)
 
     def spawn(self, work):
@@ -53,13 +53,13 @@ class Host:
 
     async def assign(self, version, opened=(), closed=(), *, complete=False, request=0):
         configs = tuple(PrimaryConfig(name, name, Members(()), "enam", "") for name in opened)
-        await self.guests.assign(
-            Assignments(version, configs, tuple(map(primary_name, closed)), complete, request)
+        await self.guests.apply_assignments(
+            HostAssignments(version, configs, tuple(map(primary_name, closed)), complete, request)
         )
 
     @property
     def running(self):
-        return [one.name.removeprefix("primary:") for one in self.guests.running()]
+        return [one.name.removeprefix("primary:") for one in self.guests.running_services()]
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def test_delayed_assignments_change_nothing(in_host):
 
 
 def test_delayed_assignment_is_ignored_after_its_close_was_forgotten(in_host, monkeypatch):
-    monkeypatch.setattr(guests, "REMEMBERED_CLOSES", 2)
+    monkeypatch.setattr(guests, "MAX_CLOSED_GUEST_RECORDS", 2)
 
     async def case(host):
         await host.assign(2, closed="a")
@@ -110,17 +110,17 @@ def test_delayed_assignment_is_ignored_after_its_close_was_forgotten(in_host, mo
 
 def test_failed_guest_is_fenced_at_once_and_restarts_only_with_a_newer_list(in_host):
     async def case(host):
-        await host.assign(1, "ab", complete=True, request=host.guests.sync_request)
-        first, earlier = host.started[0], host.guests.sync_request
-        first.surroundings.leave()
+        await host.assign(1, "ab", complete=True, request=host.guests.pending_sync_request_id)
+        first, earlier = host.started[0], host.guests.pending_sync_request_id
+        first.environment.request_exit()
         assert first.is_fenced
         await asyncio.sleep(30)
         await host.assign(2, "ab", complete=True, request=earlier)
         assert host.running == ["b"]
-        await host.assign(3, "ab", complete=True, request=host.guests.sync_request)
-        first.surroundings.crash(Unreachable("a", "a late fault of the first run"))
+        await host.assign(3, "ab", complete=True, request=host.guests.pending_sync_request_id)
+        first.environment.crash(Unreachable("a", "a late fault of the first run"))
         assert sorted(host.running) == ["a", "b"]
-        assert not host.guests.sync_request
+        assert not host.guests.pending_sync_request_id
 
     in_host(case)
 
@@ -129,14 +129,14 @@ def test_guest_that_keeps_failing_waits_longer_each_time(in_host):
     async def case(host):
         clock, waits = asyncio.get_running_loop().time, []
         for version in range(1, 10):
-            await host.assign(version, "a", complete=True, request=host.guests.sync_request)
+            await host.assign(version, "a", complete=True, request=host.guests.pending_sync_request_id)
             began = clock()
-            host.started[-1].surroundings.crash(Unreachable("a", "a fault"))
-            while not host.guests.sync_request:
+            host.started[-1].environment.crash(Unreachable("a", "a fault"))
+            while not host.guests.pending_sync_request_id:
                 await asyncio.sleep(0.01)
             waits.append(clock() - began)
         assert waits[0] < 0.2
-        assert 2 < waits[-1] <= guests.RESTART_BACKOFF.max_seconds + 0.1
+        assert 2 < waits[-1] <= guests.RESTART_BACKOFF.max_delay_seconds + 0.1
 
     in_host(case)
 
@@ -150,10 +150,10 @@ def test_successor_waits_until_the_earlier_run_has_stopped(in_host):
             await host.assign(2, closed="a")
         await host.assign(3, "a")
         await asyncio.sleep(limits.STUCK_SECONDS)
-        assert (host.started, list(host.guests.stuck)) == ([first], ["primary:a"])
+        assert (host.started, list(host.guests.stuck_actor_names)) == ([first], ["primary:a"])
         first.may_stop.set()
         await asyncio.sleep(0.1)
-        assert (host.running, host.guests.stuck, first.is_stopped) == (["a"], {}, True)
+        assert (host.running, host.guests.stuck_actor_names, first.is_stopped) == (["a"], {}, True)
 
     in_host(case)
 
@@ -164,7 +164,7 @@ def test_restarted_host_opens_first_what_clients_ask_for(in_host):
         await host.assign(1, names, complete=True)
         assert host.running == names[: guests.MAX_BACKGROUND_OPENS]
         for name in names[:50:-1]:
-            host.guests.find(primary_name(name))
+            host.guests.find_running_service(primary_name(name))
         assert len(host.running) == guests.MAX_ON_DEMAND_OPENS
         assert names[-1] in host.running
         await asyncio.sleep(60)
@@ -183,9 +183,9 @@ def test_lookups_of_many_guests_share_calls_to_the_registry():
         return ["host:enam:0"] * len(actors)
 
     async def case():
-        peers, names = Peers(call), [f"primary:{number}" for number in range(500)]
+        peers, names = PeerActorClient(call), [f"primary:{number}" for number in range(500)]
         for refresh, expected_calls in ((False, 1), (False, 1), (True, 2)):
-            found = await asyncio.gather(*(peers.process_of(one, refresh=refresh) for one in names))
+            found = await asyncio.gather(*(peers.locate_actor_process(one, refresh=refresh) for one in names))
             assert (set(found), len(calls)) == ({"host:enam:0"}, expected_calls)
 
     run(case())

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 from tests.unit.virtual_loop import now, run
 
-from raylite.actors.local.restarts import BACKOFF, HEALTHY_SECONDS
+from raylite.actors.local.restarts import FAILURE_RESET_SECONDS, RESTART_BACKOFF
 from raylite.actors.local.system import LocalSystem
 
 
@@ -44,13 +44,16 @@ def test_actor_that_keeps_failing_waits_longer_up_to_a_limit(tmp_path):
     delays = run(body())
     assert 15 < len(delays) < 30
     assert delays[0] == pytest.approx(0, abs=0.005)
-    assert all(BACKOFF.max_seconds / 2 - 0.01 < one < BACKOFF.max_seconds + 0.01 for one in delays[8:])
+    assert all(
+        RESTART_BACKOFF.max_delay_seconds / 2 - 0.01 < one < RESTART_BACKOFF.max_delay_seconds + 0.01
+        for one in delays[8:]
+    )
 
 
 def test_actor_that_fails_rarely_restarts_at_once(tmp_path):
     async def body():
-        actor = Failing(tmp_path, HEALTHY_SECONDS + 1)
-        await asyncio.sleep(5 * HEALTHY_SECONDS)
+        actor = Failing(tmp_path, FAILURE_RESET_SECONDS + 1)
+        await asyncio.sleep(5 * FAILURE_RESET_SECONDS)
         await actor.system.stop()
         return actor.delays
 

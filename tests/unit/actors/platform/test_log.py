@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from raylite.actors.platform.log import Event, changes
+from raylite.actors.platform.log import Event, status_change_events
 from raylite.policies.status import ActorStatus
 
 PROGRAM = """
@@ -15,10 +15,10 @@ from raylite.actors.platform import log
 from raylite.policies import limits
 
 limits.LOG_BYTES = int(sys.argv[3])
-log.start(Path(sys.argv[1]), sys.argv[2])
+log.start_logging(Path(sys.argv[1]), sys.argv[2])
 log.write_event(log.Event("state", "serving", "primary", "weur", "shop", 3, "a bookmark"))
 log.write_event(log.Event("problem", "the disk is full"))
-log.audit(log.AuditRecord("app", "delete", "shop", log.DONE))
+log.write_audit_record(log.AuditRecord("app", "delete", "shop", log.AUDIT_OUTCOME_DONE))
 try:
     1 / 0
 except ZeroDivisionError:
@@ -72,7 +72,7 @@ def test_a_problem_is_told_once_and_when_it_is_over() -> None:
         return ActorStatus("replica:shop:weur", "replica", "weur", 1, state, problems=problems)
 
     def told(before: ActorStatus, now: ActorStatus) -> list[tuple[str, str]]:
-        return [(one.event, one.text) for one in changes(before, now)]
+        return [(one.event, one.text) for one in status_change_events(before, now)]
 
     away = "cold storage has been away for 5.2 s"
     assert told(status(state=""), status(away)) == [("state", "serving"), ("problem", away)]
@@ -80,5 +80,5 @@ def test_a_problem_is_told_once_and_when_it_is_over() -> None:
     assert told(status(away), status()) == [("solved", away)]
     one, two = "follower:1 does not answer", "follower:2 does not answer"
     assert told(status(one), status(one, two)) == [("problem", two)]
-    (found,) = changes(status(), status("full"))
+    (found,) = status_change_events(status(), status("full"))
     assert found == Event("problem", "full", "replica", "weur", "shop")

@@ -20,8 +20,8 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.kernel import macos
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFileSystem
-from raylite.router.features.files.transfer.local_files import publish
-from raylite.router.features.files.transfer.pipes import descriptor_of
+from raylite.router.features.files.transfer.local_files import fsync_and_rename
+from raylite.router.features.files.transfer.pipes import file_descriptor_for_path
 
 F_PREALLOCATE, F_FULLFSYNC = 42, 51
 
@@ -63,11 +63,11 @@ def test_every_durable_write_flushes_the_drive(fcntl, fsync, file, tmp_path):
     check(tmp_path / "file")
     RealFileSystem().sync_directory(tmp_path)
     check(tmp_path)
-    DataDirectory(tmp_path).ensure_record()
+    DataDirectory(tmp_path).ensure_system_record()
     check(tmp_path, tmp_path / "system.json")
     FolderStore(tmp_path / "cold").put("object", b"data")
     check(tmp_path / "cold", tmp_path / "cold" / "object")
-    publish(tmp_path / "file", tmp_path / "export")
+    fsync_and_rename(tmp_path / "file", tmp_path / "export")
     check(tmp_path, tmp_path / "export")
     fsync.assert_not_called()
 
@@ -75,7 +75,7 @@ def test_every_durable_write_flushes_the_drive(fcntl, fsync, file, tmp_path):
 @pytest.mark.parametrize("number", [errno.ENOTSUP, errno.ENOTTY, errno.EINVAL])
 def test_file_system_without_full_sync_gets_fsync(fcntl, fsync, file, number):
     fcntl.side_effect = failure(number)
-    machine.here.sync_data(file)
+    machine.current_machine.sync_data(file)
     fsync.assert_called_once_with(file)
 
 
@@ -83,19 +83,19 @@ def test_file_system_without_full_sync_gets_fsync(fcntl, fsync, file, number):
 def test_failed_full_sync_is_not_hidden_by_fsync(fcntl, fsync, file, number):
     fcntl.side_effect = failure(number)
     with pytest.raises(OSError, match=os.strerror(number)):
-        machine.here.sync_data(file)
+        machine.current_machine.sync_data(file)
     assert (fcntl.call_count, fsync.call_count) == (1, 0)
 
 
 def test_interrupted_full_sync_is_repeated(fcntl, fsync, file):
     fcntl.side_effect = [failure(errno.EINTR), 0]
-    machine.here.sync(file)
+    machine.current_machine.sync(file)
     assert (fcntl.call_count, fsync.call_count) == (2, 0)
 
 
 def test_allocation_reserves_the_missing_part_and_never_shrinks_a_file(fcntl, file):
-    machine.here.allocate(file, 60, 40)
-    machine.here.allocate(file, 0, 50)
+    machine.current_machine.allocate(file, 60, 40)
+    machine.current_machine.allocate(file, 0, 50)
     fcntl.assert_called_once_with(file, F_PREALLOCATE, struct.pack("Iiqqq", 4, 3, 0, 96, 0))
     assert os.pread(file, 200, 0) == b"data".ljust(100, b"\0")
 
@@ -103,14 +103,14 @@ def test_allocation_reserves_the_missing_part_and_never_shrinks_a_file(fcntl, fi
 def test_allocation_on_a_full_disk_leaves_the_file_alone(fcntl, file):
     fcntl.side_effect = failure(errno.ENOSPC)
     with pytest.raises(OSError, match="No space"):
-        machine.here.allocate(file, 0, 100)
+        machine.current_machine.allocate(file, 0, 100)
     assert os.fstat(file).st_size == 4
 
 
 def test_file_system_without_preallocation_gets_zeros(fcntl, file):
     fcntl.side_effect = failure(errno.ENOTSUP)
     size = (1 << 20) + 100
-    machine.here.allocate(file, 0, size)
+    machine.current_machine.allocate(file, 0, size)
     assert os.pread(file, 2 * size, 0) == b"data".ljust(size, b"\0")
 
 
@@ -133,7 +133,7 @@ def test_tcp_options_are_set_and_a_reset_connection_is_tolerated():
 def test_limit_on_open_files_is_only_raised(monkeypatch, soft, hard, raised):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (soft, hard))
     monkeypatch.setattr(resource, "setrlimit", setrlimit := Mock(side_effect=ValueError))
-    macos.prepare_process()
+    macos.adjust_process_defaults()
     assert setrlimit.call_args_list == ([call(resource.RLIMIT_NOFILE, (raised, hard))] if raised else [])
 
 
@@ -158,15 +158,15 @@ def test_pipe_is_ready_when_it_has_data_or_room():
 def test_closed_reader_is_noticed_without_a_write():
     reading, writing = os.pipe()
     with open(writing, "wb"):
-        assert not machine.here.has_lost_reader(writing)
+        assert not machine.current_machine.is_other_end_closed(writing)
         os.close(reading)
-        assert machine.here.has_lost_reader(writing)
+        assert machine.current_machine.is_other_end_closed(writing)
 
 
 def test_descriptor_is_recognized_where_it_is_no_link(monkeypatch, file):
     monkeypatch.setattr(os.path, "islink", lambda _: False)
-    assert descriptor_of(Path(f"/dev/fd/{file}")) == file
-    assert descriptor_of(Path("/dev/fd/999999")) is None
+    assert file_descriptor_for_path(Path(f"/dev/fd/{file}")) == file
+    assert file_descriptor_for_path(Path("/dev/fd/999999")) is None
 
 
 @pytest.mark.parametrize(
@@ -181,5 +181,5 @@ def test_long_temporary_directory_is_not_used_for_sockets(monkeypatch, default, 
 def test_barrier_is_a_release_followed_by_an_acquire(fcntl, monkeypatch):
     lock = Mock()
     monkeypatch.setattr(machine, "threading", Mock(threading, Lock=lambda: lock))
-    machine.here.memory_barrier()
+    machine.current_machine.memory_barrier()
     assert lock.mock_calls[-2:] == [call.release(), call.acquire()]

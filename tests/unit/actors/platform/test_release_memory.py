@@ -11,7 +11,7 @@ from raylite.actors.platform import machine
 def test_freed_pages_inside_the_heap_are_released():
     blocks = [b"x" * size for size in [60_000] * 2000]
     del blocks[::2]
-    before = machine.here.resident_bytes(os.getpid())
-    machine.here.release_memory()
-    released = before - machine.here.resident_bytes(os.getpid())
+    before = machine.current_machine.resident_bytes(os.getpid())
+    machine.current_machine.release_memory()
+    released = before - machine.current_machine.resident_bytes(os.getpid())
     assert released > 30_000_000 or platform.libc_ver()[0] != "glibc"

@@ -10,7 +10,7 @@ import pytest
 
 from raylite.actors.cold.access import StoreFencedError
 from raylite.actors.primary import replay
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 
 
 def test_cancellation_fences_the_download_and_waits_for_its_thread(tmp_path, monkeypatch):
@@ -25,7 +25,7 @@ def test_cancellation_fences_the_download_and_waits_for_its_thread(tmp_path, mon
 
     async def main():
         advance = replay.ArchiveReplay(
-            SimpleNamespace(cold=str(tmp_path), system_id="s"), "shop", origin("shop")
+            SimpleNamespace(cold=str(tmp_path), system_id="s"), "shop", initial_bookmark("shop")
         )
         task = asyncio.create_task(advance(None, None))
         assert await asyncio.to_thread(started.wait, 30)

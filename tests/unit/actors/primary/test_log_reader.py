@@ -37,8 +37,10 @@ class Follower:
 
 def reading(followers: dict[Member, Follower]) -> LogReader:
     """Of a reign with whom these agree."""
-    leader = SimpleNamespace(matching_followers=list(followers), window=SimpleNamespace(start=START))
-    reign: Any = SimpleNamespace(database="shop", leader=leader)
+    leader = SimpleNamespace(
+        followers_with_matching_log=list(followers), chunk_window=SimpleNamespace(start_position=START)
+    )
+    reign: Any = SimpleNamespace(database_id="shop", leader=leader)
     link: Any = followers.__getitem__
     return LogReader(reign, link)
 
@@ -52,7 +54,7 @@ def test_one_that_hangs_is_asked_last_from_then_on() -> None:
 
 
 def test_that_none_answers_is_an_error_of_this_system(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "CALL_SECONDS", 0.05)
+    monkeypatch.setattr(limits, "ACTOR_CALL_TIMEOUT_SECONDS", 0.05)
     with pytest.raises(Unreachable, match="no follower responded"):
         asyncio.run(reading({FIRST: Follower(None)}).read(START))
 

@@ -18,7 +18,7 @@ INCREMENT = "UPDATE counter SET n = n + 1"
 @pytest.fixture
 def catalogue(tmp_path):
     database = CatalogueDatabase(tmp_path / "catalogue")
-    asyncio.run(migrate(database.catalogue._run_all, COUNTER))
+    asyncio.run(migrate(database.catalogue._run_statements, COUNTER))
     yield database.catalogue
     database.engine.close()
 
@@ -35,10 +35,10 @@ def test_migration_with_unknown_outcome_is_applied_once(catalogue, fate):
         if len(statements) > 1:
             attempts.append(statements)
             if (fate, len(attempts)) in (("committed", 1), ("committed late", 2)):
-                await catalogue._run_all(*attempts[0])
+                await catalogue._run_statements(*attempts[0])
             if len(attempts) == 1:
                 raise OutcomeUnknown("_registry", "no reply")
-        return await catalogue._run_all(*statements)
+        return await catalogue._run_statements(*statements)
 
     asyncio.run(migrate(run, (*COUNTER, (INCREMENT,))))
     assert state(catalogue) == (1, len(COUNTER) + 1)
@@ -46,7 +46,9 @@ def test_migration_with_unknown_outcome_is_applied_once(catalogue, fate):
 
 def test_migration_that_fails_halfway_changes_nothing(catalogue):
     with pytest.raises(ConstraintError):
-        asyncio.run(migrate(catalogue._run_all, (*COUNTER, (INCREMENT, "UPDATE counter SET n = NULL"))))
+        asyncio.run(
+            migrate(catalogue._run_statements, (*COUNTER, (INCREMENT, "UPDATE counter SET n = NULL")))
+        )
     assert state(catalogue) == (0, len(COUNTER))
 
 
@@ -61,7 +63,7 @@ def test_marker_tables_become_states(tmp_path):
     catalogue, members = database.catalogue, msgspec.msgpack.encode(Members(()))
 
     async def case():
-        await migrate(catalogue._run_all, MIGRATIONS[:3])
+        await migrate(catalogue._run_statements, MIGRATIONS[:3])
         for name in ("active", "creating", "hibernated", "recovering"):
             has_log = name in ("active", "hibernated")
             insert = "INSERT INTO databases VALUES (?1, ?1, ?2, 'enam', '', 'auto', 0)"
@@ -70,9 +72,9 @@ def test_marker_tables_become_states(tmp_path):
         await catalogue.run("INSERT INTO deleted VALUES ('told', NULL, 1), ('untold', NULL, 2)")
         await catalogue.run("INSERT INTO told VALUES ('told')")
         await catalogue.migrate()
-        assert [one.state == one.name for one in await catalogue.all()] == [True] * 4
+        assert [one.state == one.name for one in await catalogue.list_databases()] == [True] * 4
         assert (await catalogue.count(), await catalogue.count(awake=True)) == (4, 2)
-        assert [one.database_id for one in await catalogue.undropped_tombstones()] == ["untold"]
+        assert [one.database_id for one in await catalogue.tombstones_awaiting_follower_drop()] == ["untold"]
 
     asyncio.run(case())
     database.engine.close()
@@ -83,7 +85,7 @@ def test_tombstone_without_a_placement_can_be_restored(tmp_path):
     catalogue = database.catalogue
 
     async def case():
-        await migrate(catalogue._run_all, MIGRATIONS[:4])
+        await migrate(catalogue._run_statements, MIGRATIONS[:4])
         await catalogue.run("INSERT INTO deleted VALUES ('id', NULL, 1, 0)")
         await catalogue.run("INSERT INTO former VALUES ('id', 'shop', 'weur', 'disabled', '')")
         await catalogue.migrate()

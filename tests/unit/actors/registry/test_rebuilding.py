@@ -13,8 +13,8 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import EntryWriter
-from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder, RemainingLogs
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder, SurvivingFollowerLogs
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
@@ -26,14 +26,14 @@ def members_of(names: str) -> Members:
     return Members(tuple(Member(name, f"{name}.1") for name in names))
 
 
-def look(noted: str, logs: dict[str, str], gone: str) -> RemainingLogs:
+def look(noted: str, logs: dict[str, str], gone: str) -> SurvivingFollowerLogs:
     """What is left if the catalogue notes these members, and only those in `logs` answer: by whom their logs go."""
 
     async def ask(follower: str, message: m.InspectLog | m.CheckLogs | m.ReadChunks) -> object:
         if follower not in logs:
             raise Unreachable(follower, "it is away")
         if isinstance(message, m.CheckLogs):
-            held = message.incarnations[0][1] == f"{follower}.1" and logs[follower]
+            held = message.expected_incarnations[0][1] == f"{follower}.1" and logs[follower]
             return m.MissingLogs("", () if held else ("db",))
         if not logs[follower]:
             return m.NoSuchLog("db", 0)
@@ -43,19 +43,22 @@ def look(noted: str, logs: dict[str, str], gone: str) -> RemainingLogs:
     catalogue: Any = None
     rebuilding = DatabaseRebuilder(catalogue, Settings("system", "", b"", Regions()), "registry", None, ask)
     entry = DatabaseEntry("db", "db", members_of(noted), "enam", (), "auto", 0)
-    return asyncio.run(rebuilding.inspect_remaining_logs(entry, list(logs), list(gone)))
+    return asyncio.run(rebuilding.inspect_surviving_logs(entry, list(logs), list(gone)))
 
 
 def test_a_log_of_former_members_does_not_hide_that_those_of_now_may_have_more() -> None:
     """a and b were replaced by f and g; a is back, d and e are lost, and the others are only away."""
     with pytest.raises(NotAllowed, match="--gone f,g,c"):
         look("fgcde", {"a": "abcde", "b": ""}, "de")
-    assert look("fgcde", {"a": "abcde", "b": ""}, "cdefg").longest == "a"
+    assert look("fgcde", {"a": "abcde", "b": ""}, "cdefg").follower_with_longest_log == "a"
 
 
 def test_noted_members_who_all_answer_keep_no_lost_database_from_being_rebuilt() -> None:
     """e was replaced by f, which was not noted yet when c, d and f were lost."""
-    assert look("abcde", {"a": "abcdf", "b": "abcdf", "e": "abcde"}, "cdf").longest in ("a", "b")
+    assert look("abcde", {"a": "abcdf", "b": "abcdf", "e": "abcde"}, "cdf").follower_with_longest_log in (
+        "a",
+        "b",
+    )
 
 
 def test_while_a_quorum_answers_nothing_is_lost() -> None:
@@ -68,9 +71,16 @@ def test_while_a_quorum_answers_nothing_is_lost() -> None:
 def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path) -> None:
     """No segment may have a time below that of the one before in it."""
     clock = iter((100, 101, 40, 41, 42))
-    writer = EntryWriter(1, origin("db"), 0, lambda: next(clock) * 1_000_000)
-    chunks = [made.source for made in (writer.empty() for _ in range(5)) if isinstance(made.source, bytes)]
-    positions = [origin("db"), *(one.position for one in parse_chunks_metadata(origin("db"), chunks))]
+    writer = EntryWriter(1, initial_bookmark("db"), 0, lambda: next(clock) * 1_000_000)
+    chunks = [
+        made.data_source
+        for made in (writer.create_empty_entry() for _ in range(5))
+        if isinstance(made.data_source, bytes)
+    ]
+    positions = [
+        initial_bookmark("db"),
+        *(one.position for one in parse_chunks_metadata(initial_bookmark("db"), chunks)),
+    ]
 
     async def ask(_follower: str, message: m.InspectLog | m.CheckLogs | m.ReadChunks) -> object:
         if isinstance(message, m.InspectLog):
@@ -82,7 +92,7 @@ def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path
         )
 
     catalogue: Any = None
-    marker.claim(open_store(str(tmp_path)), marker.OwnerMarker("system"))
+    marker.claim_store(open_store(str(tmp_path)), marker.OwnerMarker("system"))
     settings = Settings("system", "", b"", Regions(), cold=str(tmp_path))
     rebuilding = DatabaseRebuilder(catalogue, settings, "registry", None, ask)
     entry = DatabaseEntry("db", "db", members_of("abcde"), "enam", (), "auto", 0)

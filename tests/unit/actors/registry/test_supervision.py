@@ -19,17 +19,17 @@ from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.supervision import liveness
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor, detect_registry_failure
 from raylite.policies import limits
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import FollowerSite, Node, PrimaryConfig
+from raylite.policies.system import FollowerLocation, Node, PrimaryConfig
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 ENTRY = DatabaseEntry("id", "shop", MEMBERS, "weur", ("enam", "weur"), "auto", 0)
 KILLED = ("kill", "primary:shop")
 FIVE = [Node(str(number), "enam" if number < 3 else "weur") for number in range(5)]
-SITES = tuple(FollowerSite(f"follower:{node.id}", node.id, node.region) for node in FIVE)
+SITES = tuple(FollowerLocation(f"follower:{node.id}", node.id, node.region) for node in FIVE)
 
 
 class World:
@@ -53,7 +53,7 @@ class World:
         return PrimaryConfig(entry.database_id, entry.name, MEMBERS, entry.region, "somewhere")
 
     async def _inspect(self, database: str, member: Member) -> object:
-        position = origin(database)
+        position = initial_bookmark(database)
         return m.LogStatus(
             database, "x", 1, position, position, MEMBERS, 1.5 * self.leased(now() - self._began)
         )
@@ -65,7 +65,7 @@ class World:
     async def _unchanged(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
         if self.is_deleted:
             raise DatabaseNotFound(entry.name)
-        yield msgspec.structs.replace(entry, asleep=self.is_asleep)
+        yield msgspec.structs.replace(entry, is_hibernating=self.is_asleep)
 
     def report(self, send, times=1):
         async def all_at_once():
@@ -84,7 +84,7 @@ class World:
         return self.report(lambda: self.supervision.replace_replica_if_failed(ENTRY, "weur"))
 
     def fail_registry(self):
-        responds = self.cluster.actor(None, "registry").status
+        responds = self.cluster.actor_proxy(None, "registry").status
         inspect = partial(self._inspect, "id")
         return self.report(lambda: detect_registry_failure(self.detector, responds, MEMBERS, inspect))[0]
 
@@ -117,7 +117,7 @@ def test_many_that_miss_it_at_once_have_it_replaced_once() -> None:
     assert world.cluster.done.count(KILLED) == 1
 
 
-@pytest.mark.parametrize("there", [ActorProcessState("1", pid=1), ActorProcessState("1", starting=True)])
+@pytest.mark.parametrize("there", [ActorProcessState("1", pid=1), ActorProcessState("1", is_starting=True)])
 def test_where_nothing_on_the_node_answers_any_other_node_will_do(there) -> None:
     world = World()
     world.cluster.there, world.cluster.silent_followers = there, {"follower:1"}
@@ -126,20 +126,20 @@ def test_where_nothing_on_the_node_answers_any_other_node_will_do(there) -> None
 
 
 @pytest.mark.parametrize(
-    "there", [ActorProcessState("1", starting=True), ActorProcessState("", starting=True)]
+    "there", [ActorProcessState("1", is_starting=True), ActorProcessState("", is_starting=True)]
 )
 def test_what_is_being_started_is_left_alone_but_not_for_ever(there: ActorProcessState) -> None:
     world = World()
     world.cluster.there = there
     assert world.miss() == [True]
-    assert world.seconds == pytest.approx(limits.PROCESS_START_SECONDS, abs=6)
+    assert world.seconds == pytest.approx(limits.PROCESS_START_TIMEOUT_SECONDS, abs=6)
 
 
 def test_primary_that_does_not_open_is_replaced_after_the_limit():
     world = World()
     world.cluster.state, world.cluster.cpu_share = "taking over", 1.0
     assert world.miss() == [True]
-    assert world.seconds == pytest.approx(limits.START_SECONDS, abs=6)
+    assert world.seconds == pytest.approx(limits.ACTOR_START_TIMEOUT_SECONDS, abs=6)
 
 
 @pytest.mark.parametrize(
@@ -160,13 +160,13 @@ def test_primary_that_responds_has_time_to_renew_its_lease():
 
 def test_process_that_has_replaced_the_failed_one_is_left_alone():
     world = World()
-    unchanged = world.supervision._locked_entry
+    unchanged = world.supervision._lock_database_entry
 
     def restarted(entry):
         world.cluster.there = ActorProcessState("1", pid=2)
         return unchanged(entry)
 
-    world.supervision._locked_entry = restarted
+    world.supervision._lock_database_entry = restarted
     assert world.miss() == [False]
 
 
@@ -198,9 +198,9 @@ def test_what_belongs_to_a_database_that_is_gone_is_neither_ended_nor_started() 
         ({}, True, None),
         ({"state": "taking over"}, False, None),
         ({"there": ActorProcessState()}, False, None),
-        ({"is_progressing": True}, False, limits.START_SECONDS),
-        ({"is_progressing": True, "cpu_share": 1.0}, False, liveness.MAX_SPIN_CPU_SECONDS),
-        ({"is_progressing": True, "cpu_share": 0.2}, False, 5 * liveness.MAX_SPIN_CPU_SECONDS),
+        ({"is_progressing": True}, False, limits.ACTOR_START_TIMEOUT_SECONDS),
+        ({"is_progressing": True, "cpu_share": 1.0}, False, liveness.MAX_UNRESPONSIVE_CPU_SECONDS),
+        ({"is_progressing": True, "cpu_share": 0.2}, False, 5 * liveness.MAX_UNRESPONSIVE_CPU_SECONDS),
     ],
 )
 def test_registry_has_failed_only_if_it_stands_still_without_a_lease(changes, leased, seconds):
@@ -243,7 +243,7 @@ def test_a_node_that_comes_is_looked_at_once() -> None:
     assert looking.look() == []
     looking.cluster.alive.append(Node("5", "apac"))
     assert looking.look() == [("survey", False)]
-    assert looking.surveyor.sites[-1].region == "apac"
+    assert looking.surveyor.follower_sites[-1].region == "apac"
     assert looking.look() == []
     assert asyncio.run(looking.surveyor.regions()) == ("enam", "weur", "apac")
 
@@ -255,11 +255,11 @@ def test_a_node_that_does_not_answer_in_time_is_asked_again_after_a_while() -> N
     looking.cluster.silent.append("5")
     assert looking.look() == [("survey", False)]
     assert looking.look() == []
-    looking.now += limits.SPARE_FOLLOWER_SECONDS
+    looking.now += limits.EXTRA_FOLLOWER_START_DELAY_SECONDS
     looking.cluster.silent.clear()
     assert looking.look() == [("survey", False)]
-    assert looking.surveyor.sites[-1].region == "apac"
-    looking.now += limits.SPARE_FOLLOWER_SECONDS
+    assert looking.surveyor.follower_sites[-1].region == "apac"
+    looking.now += limits.EXTRA_FOLLOWER_START_DELAY_SECONDS
     assert looking.look() == []
 
 
@@ -278,15 +278,15 @@ def test_a_node_that_goes_takes_its_follower_out_of_what_is_present() -> None:
     looking = Looking()
     del looking.cluster.alive[4]
     assert looking.look() == [("survey", False)]
-    assert asyncio.run(looking.surveyor.sites_on_live_nodes()) == SITES[:4]
-    assert looking.surveyor.sites == SITES
+    assert asyncio.run(looking.surveyor.follower_sites_on_live_nodes()) == SITES[:4]
+    assert looking.surveyor.follower_sites == SITES
 
 
 def test_with_fewer_than_five_for_long_spare_followers_are_started() -> None:
     looking = Looking()
     del looking.cluster.alive[4]
     looking.look()
-    looking.now += limits.SPARE_FOLLOWER_SECONDS - 1
+    looking.now += limits.EXTRA_FOLLOWER_START_DELAY_SECONDS - 1
     assert looking.look() == []
     looking.now += 1
     assert looking.look() == [("survey", True)]
@@ -298,7 +298,7 @@ def test_a_node_that_comes_back_in_time_needs_no_spare() -> None:
     looking.look()
     looking.cluster.alive.append(node)
     looking.look()
-    looking.now += limits.SPARE_FOLLOWER_SECONDS
+    looking.now += limits.EXTRA_FOLLOWER_START_DELAY_SECONDS
     assert looking.look() == []
 
 

@@ -75,10 +75,10 @@ def test_a_token_lets_through_whoever_has_its_secret_until_it_expires() -> None:
     token, text = made("app", expires_us=now_us + 1_000_000)
     parts = parse_token(text)
     assert parts is not None
-    assert token.accepts(parts[1], now_us)
-    assert not token.accepts(parts[1], now_us + 1_000_000)
-    assert not token.accepts(secrets.token_hex(32), now_us)
-    assert not token.accepts("é", now_us)
+    assert token.accepts_secret(parts[1], now_us)
+    assert not token.accepts_secret(parts[1], now_us + 1_000_000)
+    assert not token.accepts_secret(secrets.token_hex(32), now_us)
+    assert not token.accepts_secret("é", now_us)
     assert parts[1].encode() not in token.digest
 
 

@@ -18,7 +18,7 @@ from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Corrupt
 
 
@@ -35,19 +35,24 @@ def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
 
 
 def test_an_empty_copy_can_be_read_at_once(copy: Copy) -> None:
-    assert copy.file.published == copy.file.tail == copy.file.max_visible_position == origin(DATABASE)
+    assert (
+        copy.file.published_position
+        == copy.file.last_appended_position
+        == copy.file.max_visible_position
+        == initial_bookmark(DATABASE)
+    )
     assert copy.file.is_consistent
     copy.check(whole=True)
 
 
 def test_appended_entries_show_only_once_they_are_published(copy: Copy, primary: Primary) -> None:
     copy.append(*primary.entries)
-    assert copy.file.published == origin(DATABASE)
-    assert copy.file.tail == primary.tail
+    assert copy.file.published_position == initial_bookmark(DATABASE)
+    assert copy.file.last_appended_position == primary.tail
     copy.check(whole=True)
     for entry in primary.entries:
         copy.file.publish(entry.position)
-        assert copy.file.published == copy.file.max_visible_position == entry.position
+        assert copy.file.published_position == copy.file.max_visible_position == entry.position
         copy.check(whole=True)
 
 
@@ -81,7 +86,7 @@ def test_a_position_inside_an_entry_cannot_be_published(copy: Copy, primary: Pri
 
 def test_entries_without_pages_move_the_position_alone(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries, primary.empty())
-    assert copy.file.published == primary.tail
+    assert copy.file.published_position == primary.tail
     copy.check()
     copy.append(primary.empty(), primary.run("DELETE FROM t WHERE k < 3"), primary.empty())
     copy.file.publish(primary.tail)
@@ -89,12 +94,12 @@ def test_entries_without_pages_move_the_position_alone(copy: Copy, primary: Prim
     assert copy.file.checkpoint()
     copy.apply(primary.empty())
     assert copy.file.checkpoint()
-    assert copy.file.record.applied == primary.tail
+    assert copy.file.file_record.applied_position == primary.tail
 
 
 def test_entries_that_were_truncated_leave_nothing(copy: Copy, primary: Primary) -> None:
     for number, entry in enumerate(primary.entries):
-        position = copy.file.tail
+        position = copy.file.last_appended_position
         wrong = doomed(position, 10 + number)
         copy.append(wrong, doomed(wrong.position, 3))
         copy.file.truncate(position)
@@ -114,7 +119,7 @@ def test_a_truncation_may_keep_a_part_of_what_waits(copy: Copy, primary: Primary
     copy.file.append(large.chunks[:2], large.encoded[:2])
     copy.append(doomed(large.chunks[1].position, 4, inside=True))
     copy.file.truncate(large.chunks[1].position)
-    assert copy.file.tail == large.chunks[1].position
+    assert copy.file.last_appended_position == large.chunks[1].position
     copy.file.append(large.chunks[2:], large.encoded[2:])
     copy.file.publish(large.position)
     copy.check(whole=True)
@@ -141,7 +146,7 @@ def test_an_entry_that_does_not_follow_is_refused(copy: Copy, primary: Primary) 
 
 def test_pages_that_cannot_be_are_refused(copy: Copy, primary: Primary) -> None:
     page = [(3, bytes(PAGE_SIZE))]
-    beyond = cut_into_chunks(origin(DATABASE), page, epoch=1, database_pages=2, per_chunk=1)
+    beyond = cut_into_chunks(initial_bookmark(DATABASE), page, epoch=1, database_pages=2, per_chunk=1)
     with pytest.raises(Corrupt, match="outside the range 1 to 2"):
         copy.append(beyond)
     with pytest.raises(Corrupt):
@@ -149,7 +154,7 @@ def test_pages_that_cannot_be_are_refused(copy: Copy, primary: Primary) -> None:
 
 
 def test_an_entry_that_ends_with_an_empty_chunk_is_refused(copy: Copy) -> None:
-    start = doomed(origin(DATABASE), 4)
+    start = doomed(initial_bookmark(DATABASE), 4)
     copy.file.append(start.chunks[:1], start.encoded[:1])
     after = cut_into_chunks(
         start.chunks[0].position,
@@ -169,15 +174,15 @@ def test_after_a_checkpoint_the_file_is_the_primary_s(copy: Copy, primary: Prima
     before = copy.file.wal_bytes
     assert copy.file.checkpoint()
     assert copy.file.wal_bytes < before
-    assert copy.file.record.applied == primary.tail
-    assert copy.file.record.goal is None
+    assert copy.file.file_record.applied_position == primary.tail
+    assert copy.file.file_record.goal is None
     copy.check(whole=True)
     copy.apply(primary.run("INSERT INTO t (x) VALUES (1)"))
     copy.check(whole=True)
     assert copy.file.checkpoint()
     copy.close()
     primary.checkpoint()
-    assert copy.file.database.read_bytes() == primary.path.read_bytes()
+    assert copy.file.database_path.read_bytes() == primary.path.read_bytes()
 
 
 def test_schema_changes_vacuum_and_truncation_come_through(copy: Copy, primary: Primary) -> None:
@@ -199,7 +204,7 @@ def test_schema_changes_vacuum_and_truncation_come_through(copy: Copy, primary: 
     copy.file.checkpoint()
     copy.close()
     primary.checkpoint()
-    assert copy.file.database.read_bytes() == primary.path.read_bytes()
+    assert copy.file.database_path.read_bytes() == primary.path.read_bytes()
 
 
 def test_uncommitted_entries_outlive_a_checkpoint(copy: Copy, primary: Primary) -> None:
@@ -228,8 +233,8 @@ def test_a_snapshot_is_kept_through_publications_and_checkpoints(copy: Copy, pri
     assert copy.process.ask("hold", far) == old
     copy.apply(*primary.entries[3:5])
     assert not copy.file.checkpoint(), "a snapshot needs the WAL"
-    assert copy.file.record.applied == origin(DATABASE)
-    assert copy.file.record.goal == primary.entries[4].position
+    assert copy.file.file_record.applied_position == initial_bookmark(DATABASE)
+    assert copy.file.file_record.goal == primary.entries[4].position
     copy.apply(primary.entries[5])
     copy.check(whole=True)
     assert state_of(near) == copy.process.ask("state", far) == old
@@ -250,7 +255,7 @@ def test_a_reader_at_the_end_of_the_wal_delays_its_restart_and_nothing_else(
     near.execute("BEGIN")
     seen = state_of(near)
     assert not copy.file.checkpoint(), "the WAL cannot begin anew under the reader"
-    assert copy.file.record.applied == primary.entries[3].position
+    assert copy.file.file_record.applied_position == primary.entries[3].position
     copy.file.publish(primary.entries[4].position)
     copy.apply(primary.entries[5])
     copy.check(whole=True)
@@ -278,7 +283,7 @@ def test_a_checkpoint_waits_for_a_read_that_began_before_the_newest_entry(
         if len(waits) == 3:
             reader.execute("COMMIT")
 
-    monkeypatch.setattr(machine.here, "sleep", read_ends)
+    monkeypatch.setattr(machine.current_machine, "sleep", read_ends)
     assert copy.file.checkpoint()
     assert len(waits) == 3
 
@@ -293,10 +298,10 @@ def test_a_checkpoint_is_due_by_the_size_of_the_wal_and_not_at_each_try(copy: Co
     state_of(near)
     copy.apply(primary.run(f"INSERT INTO t (x) VALUES (randomblob({half}))"))
     copy.file.checkpoint_if_due()
-    assert copy.file.record.goal == primary.tail, "it was tried, and held back"
+    assert copy.file.file_record.goal == primary.tail, "it was tried, and held back"
     copy.apply(primary.run("INSERT INTO t (x) VALUES (1)"))
     copy.file.checkpoint_if_due()
-    assert copy.file.record.goal != primary.tail, "it was not tried again for a page"
+    assert copy.file.file_record.goal != primary.tail, "it was not tried again for a page"
     near.execute("COMMIT")
     copy.apply(primary.run(f"INSERT INTO t (x) VALUES (randomblob({half}))"))
     copy.file.checkpoint_if_due()
@@ -307,7 +312,7 @@ def test_a_checkpoint_is_due_by_the_size_of_the_wal_and_not_at_each_try(copy: Co
 def test_a_reader_s_last_close_checkpoints_nothing_uncommitted(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     copy.append(*primary.entries[2:])
-    other = connect(str(copy.file.database), apsw.SQLITE_OPEN_READWRITE)
+    other = connect(str(copy.file.database_path), apsw.SQLITE_OPEN_READWRITE)
     assert state_of(other) == primary.entries[1].state
     other.set_busy_timeout(0)
     with pytest.raises(apsw.BusyError):
@@ -319,17 +324,17 @@ def test_a_reader_s_last_close_checkpoints_nothing_uncommitted(copy: Copy, prima
 
 
 def test_a_closed_copy_takes_nothing(copy: Copy, primary: Primary, tmp_path: Path) -> None:
-    directory = DatabaseDirectory.claim(tmp_path / "other", 0)
+    directory = DatabaseDirectory.create_and_lock(tmp_path / "other", 0)
     file = ReplicaFile.open(directory, DATABASE)
     file.append(primary.entries[0].chunks, primary.entries[0].encoded)
     file.close()
     with pytest.raises(Corrupt, match="closed"):
         file.publish(primary.entries[0].position)
     with pytest.raises(Corrupt, match="closed"):
-        file.truncate(origin(DATABASE))
+        file.truncate(initial_bookmark(DATABASE))
     with pytest.raises(Corrupt, match="closed"):
         file.checkpoint()
-    directory.release()
+    directory.unlock()
 
 
 def test_readers_hold_a_copy_back_and_its_largest_entry_does_not(copy: Copy, primary: Primary) -> None:
@@ -342,11 +347,11 @@ def test_readers_hold_a_copy_back_and_its_largest_entry_does_not(copy: Copy, pri
     for _ in range(2):
         copy.apply(primary.run(large))
         copy.file.checkpoint_if_due()
-        held.append(copy.file.blocked_wal_bytes)
+        held.append(copy.file.wal_growth_since_checkpoint_blocked)
     assert held[0] == 0
     assert held[1] > limits.WAL_CHECKPOINT_BYTES
     near.execute("COMMIT")
     copy.apply(primary.run(large))
     copy.file.checkpoint_if_due()
-    assert copy.file.blocked_wal_bytes == 0
+    assert copy.file.wal_growth_since_checkpoint_blocked == 0
     copy.check(whole=True)

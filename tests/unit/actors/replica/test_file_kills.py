@@ -17,7 +17,7 @@ from tests.unit.replica_process import KILLED, Numbered, Scenario, Step, state_o
 from tests.unit.replica_process import Counter as Fatal
 from tests.unit.replica_world import DATABASE, Copy, Entry, Primary, Process
 
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 
 EVERY = int(os.environ.get("RAYLITE_KILL_EVERY", "1"))
 """Kill at each store of this many; 1: at each."""
@@ -129,7 +129,7 @@ class Fallen:
     @property
     def committed(self) -> list[Bookmark]:
         """The newest entry that was published, and the one that was being published, if any."""
-        positions = [origin(DATABASE), self.primary.entries[1].position]
+        positions = [initial_bookmark(DATABASE), self.primary.entries[1].position]
         published = [
             Bookmark.parse(line.split()[1]) for line in self.progress if line.startswith("published")
         ]
@@ -165,16 +165,16 @@ class Fallen:
         """A new generation shows nothing but what its record vouches for, then all that is confirmed."""
         copy = Copy(self.path, self.primary, self.reader)
         file = copy.file
-        assert file.published.sequence <= self.committed[0].sequence
-        entries = [e for e in self.primary.entries if e.position.sequence > file.published.sequence]
+        assert file.published_position.sequence <= self.committed[0].sequence
+        entries = [e for e in self.primary.entries if e.position.sequence > file.published_position.sequence]
         for entry in entries:
             if file.is_consistent:
-                assert state_of(copy.near()) == self.primary.state(file.published)
+                assert state_of(copy.near()) == self.primary.state(file.published_position)
             copy.apply(entry)
         copy.check(whole=True)
         assert file.checkpoint()
         copy.close()
-        assert file.database.read_bytes() == _image(self.primary)
+        assert file.database_path.read_bytes() == _image(self.primary)
 
 
 def _image(primary: Primary) -> bytes:
@@ -218,20 +218,20 @@ class Watched(Numbered):
         self._look()
         super().write(fd, data, offset)
 
-    def put(self, cells: memoryview, index: int, value: int) -> None:
+    def store_atomically(self, cells: memoryview, index: int, value: int) -> None:
         self._look()
-        super().put(cells, index, value)
+        super().store_atomically(cells, index, value)
 
-    def copy(self, target: memoryview, offset: int, data: bytes) -> None:
+    def copy_to_mapped_memory(self, target: memoryview, offset: int, data: bytes) -> None:
         torn = len(data) == 48 and offset == 0
         if not torn:
             self._look()
-            super().copy(target, offset, data)
+            super().copy_to_mapped_memory(target, offset, data)
             return
         copy = self._copy()
         copy.process.send("state", copy.far())
         self.waits += not copy.process.answers_within(0.05)
-        super().copy(target, offset, data)
+        super().copy_to_mapped_memory(target, offset, data)
         assert copy.process.receive() in self.allowed
 
     def _look(self) -> None:

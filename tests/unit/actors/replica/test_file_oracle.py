@@ -20,8 +20,8 @@ from tests.unit.replica_world import EXAMPLES, Copy, Entry, Primary, Process, cu
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.replica.wal_index import (
     BLOCK_BYTES,
-    BLOCK_FRAMES,
     FIRST_BLOCK_FRAMES,
+    FRAMES_PER_BLOCK,
     HEADER_BYTES,
     IndexHeader,
 )
@@ -40,7 +40,7 @@ def doomed(previous: Bookmark, pages: list[int]) -> Entry:
 
 
 def frames_of(entry: Entry) -> int:
-    return sum(len(decode_pages(one)[1].numbers) for one in entry.encoded)
+    return sum(len(decode_pages(one)[1].page_numbers) for one in entry.encoded)
 
 
 # Random transactions under a random schedule
@@ -116,11 +116,19 @@ class Run:
     def doomed(self, pages: int) -> None:
         """Entries of a reign that ends: the next one takes back some that were right, too."""
         file = self.copy.file
-        self.copy.append(doomed(file.tail, list(range(1, pages + 1))), *())
-        self.copy.append(doomed(file.tail, [1, pages]) if pages > 1 else doomed(file.tail, [1]))
+        self.copy.append(doomed(file.last_appended_position, list(range(1, pages + 1))), *())
+        self.copy.append(
+            doomed(file.last_appended_position, [1, pages])
+            if pages > 1
+            else doomed(file.last_appended_position, [1])
+        )
         self.copy.check()
         self.taken = self.shown + (self.taken - self.shown) // 2
-        kept = self.primary.entries[self.taken - 1].position if self.taken > self.shown else file.published
+        kept = (
+            self.primary.entries[self.taken - 1].position
+            if self.taken > self.shown
+            else file.published_position
+        )
         file.truncate(kept)
 
     def checkpoint(self, _: int) -> None:
@@ -145,7 +153,7 @@ class Run:
         self.copy.check(whole=True)
         self.copy.close()
         self.primary.checkpoint()
-        assert self.copy.file.database.read_bytes() == self.primary.path.read_bytes()
+        assert self.copy.file.database_path.read_bytes() == self.primary.path.read_bytes()
 
     def _snapshot(self, which: int) -> Callable[[str], str]:
         """A reader with a snapshot, here (0) or in the other process."""
@@ -227,18 +235,18 @@ def fill(primary: Primary, copy: Copy, frames: int) -> int:
 def test_cuts_and_entries_of_all_sizes_meet_the_boundary_of_a_hash_block(
     primary: Primary, copy: Copy, boundaries: int
 ) -> None:
-    boundary = FIRST_BLOCK_FRAMES + (boundaries - 1) * BLOCK_FRAMES
+    boundary = FIRST_BLOCK_FRAMES + (boundaries - 1) * FRAMES_PER_BLOCK
     frames = fill(primary, copy, boundary)
     assert boundary - 20 < frames < boundary
     while frames < boundary + 12:
         for pages in (1, 2, 30):
-            position = copy.file.tail
+            position = copy.file.last_appended_position
             copy.append(doomed(position, list(range(1, pages + 1))))
             copy.file.truncate(position)
         copy.apply(primary.run("INSERT INTO t (x) VALUES (randomblob(20))"))
-        copy.append(doomed(copy.file.tail, [1, 2, 3]))
+        copy.append(doomed(copy.file.last_appended_position, [1, 2, 3]))
         copy.check()
-        copy.file.truncate(copy.file.published)
+        copy.file.truncate(copy.file.published_position)
         frames += frames_of(primary.entries[-1])
     copy.check(whole=True)
     assert same_index(copy)
@@ -248,20 +256,20 @@ def test_cuts_and_entries_of_all_sizes_meet_the_boundary_of_a_hash_block(
 
 def same_index(copy: Copy) -> bool:
     """Whether SQLite, recovering from the WAL alone, builds the very WAL-index that the copy has."""
-    side = copy.file.database.with_name("side")
-    shutil.copyfile(copy.file.database.with_name("database-wal"), f"{side}-wal")
-    copy_elsewhere(copy.file.database, side)
+    side = copy.file.database_path.with_name("side")
+    shutil.copyfile(copy.file.database_path.with_name("database-wal"), f"{side}-wal")
+    copy_elsewhere(copy.file.database_path, side)
     recovered = connect(str(side), apsw.SQLITE_OPEN_READWRITE)
-    assert state_of(recovered) == copy.primary.state(copy.file.published)
+    assert state_of(recovered) == copy.primary.state(copy.file.published_position)
     theirs = side.with_name("side-shm").read_bytes()
-    mine = read_elsewhere(copy.file.database.with_name("database-shm"))
+    mine = read_elsewhere(copy.file.database_path.with_name("database-shm"))
     recovered.close()
     header, found = IndexHeader.decode(theirs[:48]), IndexHeader.decode(mine[:48])
     assert mine[:48] == mine[48:96]
-    assert (found.frames, found.database_pages, found.checksum, found.salts) == (
-        header.frames, header.database_pages, header.checksum, header.salts,
+    assert (found.committed_frame_count, found.database_page_count, found.checksum, found.salts) == (
+        header.committed_frame_count, header.database_page_count, header.checksum, header.salts,
     )  # fmt: skip
-    blocks = 1 + (header.frames - 1 - FIRST_BLOCK_FRAMES) // BLOCK_FRAMES + 1
+    blocks = 1 + (header.committed_frame_count - 1 - FIRST_BLOCK_FRAMES) // FRAMES_PER_BLOCK + 1
     return theirs[HEADER_BYTES : blocks * BLOCK_BYTES] == mine[HEADER_BYTES : blocks * BLOCK_BYTES]
 
 
@@ -293,7 +301,7 @@ def test_a_transaction_of_many_blocks_arrives_chunk_by_chunk_through_a_checkpoin
     copy.apply(primary.run("INSERT INTO t (x) VALUES (1)"))
     primary.run("INSERT INTO t (x) VALUES (randomblob(40000000))")
     large = primary.entries[-1]
-    assert frames_of(large) > FIRST_BLOCK_FRAMES + BLOCK_FRAMES
+    assert frames_of(large) > FIRST_BLOCK_FRAMES + FRAMES_PER_BLOCK
     for number, (chunk, encoded) in enumerate(zip(large.chunks, large.encoded, strict=True)):
         copy.file.append([chunk], [encoded])
         if number in (3, 30):

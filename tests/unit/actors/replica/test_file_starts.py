@@ -17,11 +17,11 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileRecord
-from raylite.actors.storage.files import RealWalIo
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMetadata
+from raylite.actors.storage.files import RealWalFileOperations
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Corrupt, StorageFull
 
 
@@ -40,7 +40,7 @@ def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
 # A full disk
 
 
-class Full(RealWalIo):
+class Full(RealWalFileOperations):
     """A disk that has room for so many more bytes of the WAL."""
 
     def __init__(self) -> None:
@@ -83,12 +83,12 @@ def test_a_start_without_free_space_keeps_the_next_one_from_nothing(full: tuple[
     """Who kept its error kept its lock, too."""
     copy, disk = full
     copy.close()
-    copy.directory = DatabaseDirectory.claim(copy.directory.path, 0)
+    copy.directory = DatabaseDirectory.create_and_lock(copy.directory.path, 0)
     disk.room = 0
     with pytest.raises(StorageFull) as kept:
-        ReplicaFile(DatabaseGeneration.begin(copy.directory, DATABASE), disk)
+        ReplicaFile(DatabaseFileGeneration.create_from_previous(copy.directory, DATABASE), disk)
     disk.room = None
-    copy.generation = DatabaseGeneration.begin(copy.directory, DATABASE)
+    copy.generation = DatabaseFileGeneration.create_from_previous(copy.directory, DATABASE)
     copy.file = ReplicaFile(copy.generation, disk)
     copy.is_open = bool(kept.value.__traceback__)
     copy.check(whole=True)
@@ -100,7 +100,7 @@ def test_a_quota_that_a_checkpoint_reaches_is_a_full_disk(copy: Copy, primary: P
     assert copy.file.checkpoint()
     copy.apply(primary.run("INSERT INTO t (x) VALUES (randomblob(9000))"))
     _, hard = limit = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (copy.file.database.stat().st_size, hard))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (copy.file.database_path.stat().st_size, hard))
     try:
         with pytest.raises(StorageFull):
             copy.file.checkpoint()
@@ -127,7 +127,7 @@ def test_a_disk_that_fills_in_a_checkpoint_ends_the_copy_and_not_its_readers(
     copy.check(whole=True)
     copy.close()
     copy.open()
-    assert copy.file.published == primary.entries[1].position
+    assert copy.file.published_position == primary.entries[1].position
     copy.apply(*primary.entries[2:])
     copy.check(whole=True)
 
@@ -149,7 +149,7 @@ def test_without_free_space_to_set_aside_what_is_not_committed_a_checkpoint_says
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     copy.check(whole=True)
-    assert copy.file.discard_unpublished() == primary.entries[2].position
+    assert copy.file.discard_unpublished_entries() == primary.entries[2].position
     copy.apply(*primary.entries[3:])
     copy.check(whole=True)
 
@@ -159,8 +159,8 @@ class Robbed(DatabaseDirectory):
 
     thief: Connection | None = None
 
-    def write_record(self, record: DatabaseFileRecord) -> None:
-        super().write_record(record)
+    def write_file_metadata(self, record: DatabaseFileMetadata) -> None:
+        super().write_file_metadata(record)
         if self.thief and not record.goal:
             self.thief.execute("BEGIN IMMEDIATE")
 
@@ -168,19 +168,19 @@ class Robbed(DatabaseDirectory):
 def test_a_copy_whose_write_lock_another_took_in_a_checkpoint_takes_nothing_more(
     tmp_path: Path, primary: Primary
 ) -> None:
-    directory = Robbed.claim(tmp_path / "robbed", 0)
+    directory = Robbed.create_and_lock(tmp_path / "robbed", 0)
     file = ReplicaFile.open(directory, DATABASE)
     first = primary.entries[0]
     file.append(first.chunks, first.encoded)
     file.publish(first.position)
-    directory.thief = connect(str(file.database), apsw.SQLITE_OPEN_READWRITE)
+    directory.thief = connect(str(file.database_path), apsw.SQLITE_OPEN_READWRITE)
     with pytest.raises(Corrupt):
         file.checkpoint()
     with pytest.raises(Corrupt, match="write lock"):
         file.truncate(first.position)
     directory.thief.close()
     file.close()
-    directory.release()
+    directory.unlock()
 
 
 # What the next process finds
@@ -193,7 +193,7 @@ def test_the_next_process_begins_at_the_last_checkpoint(copy: Copy, primary: Pri
     copy.append(primary.entries[4], doomed(primary.entries[4].position, 7))
     copy.close()
     copy.open()
-    assert copy.file.published == primary.entries[2].position
+    assert copy.file.published_position == primary.entries[2].position
     copy.check(whole=True)
     copy.apply(*primary.entries[3:])
     copy.check(whole=True)
@@ -204,9 +204,9 @@ def half_copied(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     assert copy.file.checkpoint()
     copy.close()
-    copy.generation.set_goal_position(primary.entries[4].position)
+    copy.generation.set_replay_target_position(primary.entries[4].position)
     page_one = decode_pages(primary.entries[4].encoded[0])[1].contents[0]
-    with copy.file.database.open("r+b") as file:
+    with copy.file.database_path.open("r+b") as file:
         file.write(page_one)
     copy.open()
 
@@ -214,35 +214,35 @@ def half_copied(copy: Copy, primary: Primary) -> None:
 def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_visible(copy: Copy, primary: Primary) -> None:
     half_copied(copy, primary)
     assert not copy.file.is_consistent
-    Engine.replica_reader(str(copy.file.database)).close()
-    assert copy.file.goal == primary.entries[4].position
+    Engine.open_replica_reader(str(copy.file.database_path)).close()
+    assert copy.file.consistency_target == primary.entries[4].position
     copy.append(*primary.entries[2:4])
     copy.file.publish(primary.entries[3].position)
     assert not copy.file.is_consistent
-    assert copy.file.published == primary.entries[1].position
+    assert copy.file.published_position == primary.entries[1].position
     assert not copy.file.checkpoint()
     copy.append(primary.entries[4], primary.entries[5])
     copy.file.publish(primary.entries[5].position)
     assert copy.file.is_consistent
     copy.check(whole=True)
     assert copy.file.checkpoint()
-    assert copy.file.record.goal is None
+    assert copy.file.file_record.goal is None
     copy.close()
     primary.checkpoint()
-    assert copy.file.database.read_bytes() == primary.path.read_bytes()
+    assert copy.file.database_path.read_bytes() == primary.path.read_bytes()
 
 
 def test_a_goal_that_is_not_in_the_log_makes_the_copy_unusable(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     copy.close()
-    copy.generation.set_goal_position(doomed(primary.entries[1].position, 3).position)
+    copy.generation.set_replay_target_position(doomed(primary.entries[1].position, 3).position)
     copy.open()
     with pytest.raises(Corrupt, match="not in the log"):
         copy.apply(*primary.entries)
     copy.file.invalidate()
     copy.close()
     copy.open()
-    assert copy.file.published == origin(DATABASE)
+    assert copy.file.published_position == initial_bookmark(DATABASE)
     copy.check(whole=True)
 
 
@@ -261,7 +261,7 @@ def test_what_is_taken_back_of_a_copy_that_is_not_whole_comes_again(copy: Copy, 
     half_copied(copy, primary)
     copy.append(*primary.entries[2:4])
     copy.file.publish(primary.entries[3].position)
-    assert copy.file.discard_unpublished() == primary.entries[1].position
+    assert copy.file.discard_unpublished_entries() == primary.entries[1].position
     copy.append(*primary.entries[2:6])
     copy.file.publish(primary.entries[5].position)
     assert copy.file.is_consistent

@@ -21,19 +21,19 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.scheduler.read_pool import ReadPool
-from raylite.actors.scheduler.request import Request
-from raylite.actors.scheduler.resources import Resources
+from raylite.actors.scheduler.request import ScheduledRequest
+from raylite.actors.scheduler.resources import SqlResources
 from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.storage.directory import READER_POSITION_FILE, DatabaseDirectory
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies import limits
-from raylite.policies.bookmark import PACKED_BYTES, Bookmark
+from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
 from raylite.policies.config import Config
 from raylite.policies.query import Mode, Query, Statement
-from raylite.policies.sql.hints import SpeedHints
+from raylite.policies.sql.hints import FastStatementCache
 
 
 def asked(sql: str) -> Query:
@@ -56,7 +56,7 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
 def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
     with closing(Copy(tmp_path / "replica", primary, process)) as made:
         made.apply(*primary.entries[:3])
-        made.file.heartbeat()
+        made.file.write_heartbeat()
         yield made
 
 
@@ -126,9 +126,9 @@ def test_what_takes_long_is_ended_and_left_to_the_replica(reader: InProcessRepli
 
 
 def test_a_mark_that_is_torn_is_not_believed(copy: Copy, reader: InProcessReplica) -> None:
-    marks = copy.file.database.with_name(READER_POSITION_FILE)
+    marks = copy.file.database_path.with_name(READER_POSITION_FILE)
     with marks.open("r+b", buffering=0) as file:
-        for torn in range(0, 4 * PACKED_BYTES, 7):
+        for torn in range(0, 4 * PACKED_BOOKMARK_BYTES, 7):
             file.seek(torn)
             (byte,) = file.read(1)
             file.seek(torn)
@@ -143,7 +143,7 @@ def test_a_replica_that_does_not_say_that_it_lives_is_not_read(
     tmp_path: Path, copy: Copy, reader: InProcessReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert reader.is_alive
-    monkeypatch.setattr(limits, "IN_PROCESS_STALE_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS", 0.0)
     assert not reader.is_alive
     assert InProcessReplica.find(tmp_path / "replica") is None
 
@@ -152,7 +152,7 @@ def test_after_a_restart_of_the_machine_a_copy_is_none_before_its_replica_is_bac
     tmp_path: Path, copy: Copy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was not synced; and the clock may show any time, that of the replica's last sign of life, too."""
-    monkeypatch.setattr(machine.here, "boot_id", lambda: "another")
+    monkeypatch.setattr(machine.current_machine, "boot_id", lambda: "another")
     assert InProcessReplica.find(tmp_path / "replica") is None
 
 
@@ -160,18 +160,20 @@ def test_a_copy_that_began_empty_is_read_once_it_has_what_was_committed_then(
     tmp_path: Path, primary: Primary
 ) -> None:
     """A new session was told that there is no such table."""
-    directory = DatabaseDirectory.claim(tmp_path / "new", 0)
-    with closing(ReplicaFile(DatabaseGeneration.begin(directory, DATABASE), catches_up=True)) as file:
-        file.heartbeat()
+    directory = DatabaseDirectory.create_and_lock(tmp_path / "new", 0)
+    with closing(
+        ReplicaFile(DatabaseFileGeneration.create_from_previous(directory, DATABASE), catches_up=True)
+    ) as file:
+        file.write_heartbeat()
         found = InProcessReplica.find(tmp_path / "new")
         assert found
         with closing(found):
             file.set_catch_up_target(primary.entries[2].position)
             for number, entry in enumerate(primary.entries[:5]):
-                assert (file.can_serve, count(found) is not None) == (number > 2, number > 2)
+                assert (file.can_serve_reads, count(found) is not None) == (number > 2, number > 2)
                 file.append(entry.chunks, entry.encoded)
                 file.publish(entry.position)
-    directory.release()
+    directory.unlock()
 
 
 def test_a_process_keeps_few_connections_of_threads_that_have_ended(
@@ -182,15 +184,15 @@ def test_a_process_keeps_few_connections_of_threads_that_have_ended(
         files = [os.path.realpath(one) for one in Path("/proc/self/fd").iterdir()]
         return sum(one.endswith(READER_POSITION_FILE) for one in files)
 
-    monkeypatch.setattr(limits, "IN_PROCESS_CONNECTIONS", 2)
+    monkeypatch.setattr(limits, "MAX_IDLE_IN_PROCESS_CONNECTIONS", 2)
     before = opened()
-    together, share = threading.Barrier(6), machine.here.lock_file_shared
+    together, share = threading.Barrier(6), machine.current_machine.lock_file_shared
 
     def share_together(descriptor: int) -> None:
         together.wait()
         share(descriptor)
 
-    monkeypatch.setattr(machine.here, "lock_file_shared", share_together)
+    monkeypatch.setattr(machine.current_machine, "lock_file_shared", share_together)
     threads = [threading.Thread(target=count, args=(reader,)) for _ in range(6)]
     for one in threads:
         one.start()
@@ -217,19 +219,21 @@ def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
     tmp_path: Path, copy: Copy, reader: InProcessReplica, primary: Primary
 ) -> None:
     assert count(reader)
-    marks = (copy.file.database.with_name(READER_POSITION_FILE)).open("rb")
-    machine.here.lock_file_shared(marks.fileno())
+    marks = (copy.file.database_path.with_name(READER_POSITION_FILE)).open("rb")
+    machine.current_machine.lock_file_shared(marks.fileno())
     copy.close()
-    begun: list[DatabaseGeneration] = []
+    begun: list[DatabaseFileGeneration] = []
     successor = threading.Thread(
         target=lambda: begun.append(
-            DatabaseGeneration.begin(DatabaseDirectory.claim(tmp_path / "replica", 0), DATABASE)
+            DatabaseFileGeneration.create_from_previous(
+                DatabaseDirectory.create_and_lock(tmp_path / "replica", 0), DATABASE
+            )
         )
     )
     successor.start()
     successor.join(0.2)
     assert not begun
-    assert copy.file.database.exists(), "it was moved away under a reader"
+    assert copy.file.database_path.exists(), "it was moved away under a reader"
     marks.close()
     successor.join(10)
     assert begun
@@ -245,10 +249,10 @@ def test_while_it_reads_it_shares_the_lock_that_the_next_process_takes(
 
     def observed(engine: Engine, *options: Any) -> Any:
         with (
-            copy.file.database.with_name(READER_POSITION_FILE).open("rb") as marks,
+            copy.file.database_path.with_name(READER_POSITION_FILE).open("rb") as marks,
             pytest.raises(BlockingIOError),
         ):
-            machine.here.lock_file(marks.fileno())
+            machine.current_machine.lock_file(marks.fileno())
         refused.append(True)
         return execute(engine, *options)
 
@@ -263,24 +267,31 @@ def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_
 ) -> None:
     query, execute = COUNT, Engine.execute
 
-    def late(engine: Engine, *arguments: Any, **options: Any) -> Execution:
+    def late(engine: Engine, *arguments: Any, **options: Any) -> ExecutionResult:
         copy.apply(primary.entries[3])
         return execute(engine, *arguments, **options)
 
     async def read() -> Any:
         source: Any = object.__new__(ReplicaDatabase)
         source._file = copy.file
-        resources = Resources.dedicated("test", Config(), pytest.fail)
+        resources = SqlResources.for_dedicated_actor("test", Config(), pytest.fail)
         workers, reads = DatabaseWorkers("test", pytest.fail, resources), PendingReads(pytest.fail)
         pool = ReadPool(
-            "test", str(copy.file.database), Config(), workers, source, reads, on_primary=False, extensions=()
+            "test",
+            str(copy.file.database_path),
+            Config(),
+            workers,
+            source,
+            reads,
+            on_primary=False,
+            extensions=(),
         )
-        await reads.run(pool, Request(query, machine.boottime(), 10.0))
-        monkeypatch.setattr(SpeedHints, "is_fast", lambda *_: True)
+        await reads.run(pool, ScheduledRequest(query, machine.boottime(), 10.0))
+        monkeypatch.setattr(FastStatementCache, "is_fast", lambda *_: True)
         monkeypatch.setattr(Engine, "execute", late)
-        monkeypatch.setattr(limits, "SLOW_SECONDS", 60.0)
-        request = Request(query, machine.boottime(), 10.0)
-        found = pool.read_inline(query, 10.0) if inline else await reads.run(pool, request)
+        monkeypatch.setattr(limits, "SLOW_QUERY_THRESHOLD_SECONDS", 60.0)
+        request = ScheduledRequest(query, machine.boottime(), 10.0)
+        found = pool.try_read_on_event_loop(query, 10.0) if inline else await reads.run(pool, request)
         await pool.close()
         await workers.stop()
         await resources.stop()
@@ -296,7 +307,7 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
     """Without its WAL the database is as it was at the last checkpoint, and was told to be the newest state."""
     assert copy.file.checkpoint()
     copy.apply(*primary.entries[3:])
-    copy.file.heartbeat()
+    copy.file.write_heartbeat()
     copy.file.invalidate()
     copy.close()
     found: list[object] = []
@@ -310,9 +321,9 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
         remove(folder)
 
     monkeypatch.setattr(shutil, "rmtree", slowly)
-    directory = DatabaseDirectory.claim(tmp_path / "replica", 0)
-    assert DatabaseGeneration.begin(directory, DATABASE).is_new
-    directory.release()
+    directory = DatabaseDirectory.create_and_lock(tmp_path / "replica", 0)
+    assert DatabaseFileGeneration.create_from_previous(directory, DATABASE).is_new
+    directory.unlock()
     assert found == [None] * 3
 
 
@@ -320,12 +331,12 @@ def test_a_reader_that_never_ends_costs_the_next_process_its_copy_and_nothing_el
     tmp_path: Path, copy: Copy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "LEASE_SECONDS", 0.05)
-    with copy.file.database.with_name(READER_POSITION_FILE).open("rb") as marks:
-        machine.here.lock_file_shared(marks.fileno())
+    with copy.file.database_path.with_name(READER_POSITION_FILE).open("rb") as marks:
+        machine.current_machine.lock_file_shared(marks.fileno())
         copy.close()
-        directory = DatabaseDirectory.claim(tmp_path / "replica", 0)
-        assert DatabaseGeneration.begin(directory, DATABASE).is_new
-        directory.release()
+        directory = DatabaseDirectory.create_and_lock(tmp_path / "replica", 0)
+        assert DatabaseFileGeneration.create_from_previous(directory, DATABASE).is_new
+        directory.unlock()
 
 
 def test_another_process_never_goes_back_while_entries_and_restarts_go_on(
@@ -335,8 +346,8 @@ def test_another_process_never_goes_back_while_entries_and_restarts_go_on(
     process.send("near", DATABASE, tmp_path / "replica", 200)
     while not process.answers_within(0):  # it gives up after a minute
         primary.run("INSERT INTO t VALUES (?)", primary.tail.sequence + 1)
-        copy.apply(*primary.entries[copy.file.tail.sequence :])
-        copy.file.heartbeat()
+        copy.apply(*primary.entries[copy.file.last_appended_position.sequence :])
+        copy.file.write_heartbeat()
         if primary.tail.sequence % 100 == 0:
             copy.close()
             copy.open()
@@ -377,16 +388,16 @@ def test_barriers_separate_the_loads_of_the_marks_and_the_query(
     reader: InProcessReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """ARM can reorder loads, so that a read would miss the entry that its mark shows."""
-    steps, mapped, execute = list[str](), reader._map, Engine.execute
+    steps, mapped, execute = list[str](), reader._position_file_mmap, Engine.execute
 
     class Recorded:
         def __getitem__(self, part: slice) -> bytes:
-            steps.append(("seen", "seen again", "shown", "shown again")[part.start // PACKED_BYTES])
+            steps.append(("seen", "seen again", "shown", "shown again")[part.start // PACKED_BOOKMARK_BYTES])
             return mapped[part]
 
     assert count(reader)
-    monkeypatch.setattr(reader, "_map", Recorded())
-    monkeypatch.setattr(machine.here, "memory_barrier", lambda: steps.append("|"))
+    monkeypatch.setattr(reader, "_position_file_mmap", Recorded())
+    monkeypatch.setattr(machine.current_machine, "memory_barrier", lambda: steps.append("|"))
     monkeypatch.setattr(Engine, "execute", lambda *arguments: steps.append("query") or execute(*arguments))
     assert count(reader)
     assert " ".join(steps) == "shown | shown again query | seen | seen again"

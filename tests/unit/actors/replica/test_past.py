@@ -10,7 +10,7 @@ import pytest
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.replica import ReplicaTimeTravel
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Mode, Query, Statement
 from raylite.policies.regions import Regions
@@ -28,11 +28,11 @@ def test_a_state_that_takes_long_is_built_once_however_often_it_is_asked_for(
         time.sleep(0.2)
         raise Unreachable("cold storage", "the test has none")
 
-    monkeypatch.setattr(ReplicaTimeTravel, "_file", build)
+    monkeypatch.setattr(ReplicaTimeTravel, "_get_or_restore_file", build)
 
     async def case() -> None:
         past = ReplicaTimeTravel(Settings("system", str(tmp_path), b"key", Regions()), "a", tmp_path / "past")
-        query = Query("a", Mode.RUN, (Statement("SELECT 1"),), "", 1.0, at=str(origin("a")))
+        query = Query("a", Mode.RUN, (Statement("SELECT 1"),), "", 1.0, at=str(initial_bookmark("a")))
         for _ in range(5):
             assert await past.read(query, boottime() + 0.01) is None
         assert len(built) == 1

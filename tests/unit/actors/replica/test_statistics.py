@@ -10,11 +10,11 @@ from raylite.actors.replica import database
 from raylite.actors.replica.read_counter import ReadCounter
 from raylite.actors.service.responses import QueryResponder
 from raylite.policies import limits
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Rows, Statement, StatementMeta
 from raylite.policies.read_counts import MAX_STATEMENTS_PER_REPORT
-from raylite.policies.status import ActorStatus, StatementTotals, with_current_lag
+from raylite.policies.status import ActorStatus, StatementTotals, with_zero_lag_if_caught_up
 from raylite.router.transport import read_reports
 
 
@@ -24,12 +24,12 @@ def result(ms=0.01):
 
 def test_reported_reads_reach_totals_histogram_and_insights():
     counter, responder = ReadCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
-    counter.add([Statement("SELECT 1")], [result(0.125)])
-    counter.add([Statement("SELECT 2"), Statement("SELECT n FROM t")], [result(0.25), result(0.5)])
-    responder.count_reads(counter.take())
-    responder.count_reads(counter.take())
-    assert (responder.work.queries, responder.work.rows_read) == (2, 9)
-    assert responder.work.seconds == pytest.approx(0.000875)
+    counter.count_query([Statement("SELECT 1")], [result(0.125)])
+    counter.count_query([Statement("SELECT 2"), Statement("SELECT n FROM t")], [result(0.25), result(0.5)])
+    responder.count_in_process_reads(counter.take_counts())
+    responder.count_in_process_reads(counter.take_counts())
+    assert (responder.query_totals.queries, responder.query_totals.rows_read) == (2, 9)
+    assert responder.query_totals.seconds == pytest.approx(0.000875)
     assert [*responder.statement_totals.values()] == [
         StatementTotals(2, 0.375, 0.25, 6, 0, 4),
         StatementTotals(1, 0.5, 0.5, 3, 0, 2),
@@ -41,14 +41,14 @@ def test_reported_reads_reach_totals_histogram_and_insights():
 def test_counter_is_bounded_and_keeps_the_totals():
     counter, responder = ReadCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
     for number in range(2 * MAX_STATEMENTS_PER_REPORT):
-        counter.add([Statement(f"SELECT c{number}")], [result()])
-    counts = counter.take()
-    responder.count_reads(counts)
-    assert (len(counts.statements), len(responder.statement_totals)) == (
+        counter.count_query([Statement(f"SELECT c{number}")], [result()])
+    counts = counter.take_counts()
+    responder.count_in_process_reads(counts)
+    assert (len(counts.totals_by_sql), len(responder.statement_totals)) == (
         MAX_STATEMENTS_PER_REPORT + 1,
         MAX_STATEMENTS_PER_REPORT,
     )
-    assert (responder.work.queries, responder.work.rows_read) == (
+    assert (responder.query_totals.queries, responder.query_totals.rows_read) == (
         2 * MAX_STATEMENTS_PER_REPORT,
         6 * MAX_STATEMENTS_PER_REPORT,
     )
@@ -59,7 +59,7 @@ class File(SimpleNamespace):
 
 
 def test_reporter_batches_reads_and_stops_when_idle(monkeypatch):
-    monkeypatch.setattr(read_reports, "REPORT_SECONDS", 0)
+    monkeypatch.setattr(read_reports, "MIN_REPORT_INTERVAL_SECONDS", 0)
     file, reports = File(counter=ReadCounter()), []
 
     async def call(actor, method, database_id, counts, seconds):
@@ -68,11 +68,11 @@ def test_reporter_batches_reads_and_stops_when_idle(monkeypatch):
 
     def read(reporter, count):
         for _ in range(count):
-            reporter.watch(file, "replica:shop:weur", "id")
-            file.counter.add([Statement("SELECT 1")], [result()])
+            reporter.track_reader(file, "replica:shop:weur", "id")
+            file.counter.count_query([Statement("SELECT 1")], [result()])
 
     async def body():
-        reporter = read_reports.ReadReporter(call)
+        reporter = read_reports.InProcessReadReporter(call)
         read(reporter, 100)
         for _ in range(50):
             await asyncio.sleep(0)
@@ -88,9 +88,9 @@ def test_idle_replica_reports_no_lag(monkeypatch):
     now = [100.0]
     monkeypatch.setattr(database, "boottime", lambda: now[0])
     monkeypatch.setattr(database, "wall_us", lambda: 7_000_000)
-    shown = database.VisiblePosition(origin("id"))
+    shown = database.VisiblePosition(initial_bookmark("id"))
     assert shown.recent_lag_ms is None
-    shown.advance(Publish(origin("id"), 1_000_000))
+    shown.advance(Publish(initial_bookmark("id"), 1_000_000))
     assert shown.recent_lag_ms == 6000
     now[0] += limits.METRICS_SECONDS + 1
     assert (shown.recent_lag_ms, shown.lag_ms) == (0, 6000)
@@ -100,7 +100,7 @@ def test_replica_at_the_bookmark_of_its_primary_has_no_lag():
     def status(actor, bookmark, lag_ms=None):
         return ActorStatus(actor, actor.partition(":")[0], "weur", 1, "", bookmark=bookmark, lag_ms=lag_ms)
 
-    found = with_current_lag(
+    found = with_zero_lag_if_caught_up(
         [
             status("primary:shop", "2"),
             status("replica:shop:weur", "2", 6672.5),

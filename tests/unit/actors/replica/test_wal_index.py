@@ -13,14 +13,14 @@ from tests.unit.replica_world import EXAMPLES
 
 from raylite.actors.replica.wal_index import (
     BLOCK_BYTES,
-    BLOCK_FRAMES,
     FIRST_BLOCK_FRAMES,
+    FRAMES_PER_BLOCK,
     HASH_SLOTS_PER_BLOCK,
     HEADER_BYTES,
     IndexHeader,
     WalIndex,
 )
-from raylite.actors.storage.files import RealWalIo
+from raylite.actors.storage.files import RealWalFileOperations
 from raylite.policies.errors import Corrupt
 
 HEADER = IndexHeader(7, 5, 3, (1, 2), b"saltsalt")
@@ -28,9 +28,9 @@ HEADER = IndexHeader(7, 5, 3, (1, 2), b"saltsalt")
 
 def find(shm: bytes, page: int, last: int) -> int:
     """SQLite's walFindFrame, over the file's bytes; 0 if the page is in no frame up to `last`."""
-    for number in range((last - 1 - FIRST_BLOCK_FRAMES) // BLOCK_FRAMES + 1, -1, -1):
+    for number in range((last - 1 - FIRST_BLOCK_FRAMES) // FRAMES_PER_BLOCK + 1, -1, -1):
         block = shm[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES]
-        before = FIRST_BLOCK_FRAMES + (number - 1) * BLOCK_FRAMES if number else 0
+        before = FIRST_BLOCK_FRAMES + (number - 1) * FRAMES_PER_BLOCK if number else 0
         start = 0 if number else HEADER_BYTES
         slot, found = page * 383 % HASH_SLOTS_PER_BLOCK, 0
         for _ in range(HASH_SLOTS_PER_BLOCK):
@@ -54,14 +54,14 @@ class Indexed:
     def __init__(self, path: Path) -> None:
         self.path = path
         path.write_bytes(bytes(BLOCK_BYTES))
-        self.index = WalIndex(path, RealWalIo())
+        self.index = WalIndex(path, RealWalFileOperations())
         self.frames: list[int] = []
 
     def add(self, pages: list[int]) -> None:
-        self.index.reserve(len(self.frames) + len(pages))
+        self.index.reserve_frames(len(self.frames) + len(pages))
         for page in pages:
             self.frames.append(page)
-            self.index.add(len(self.frames), page)
+            self.index.add_frame(len(self.frames), page)
 
     def truncate(self, frames: int) -> None:
         self.index.truncate(frames)
@@ -77,7 +77,7 @@ class Indexed:
 @settings(max_examples=20 * EXAMPLES, deadline=None)
 @given(
     before=st.sampled_from(
-        (0, 1, FIRST_BLOCK_FRAMES - 3, FIRST_BLOCK_FRAMES, FIRST_BLOCK_FRAMES + BLOCK_FRAMES - 2)
+        (0, 1, FIRST_BLOCK_FRAMES - 3, FIRST_BLOCK_FRAMES, FIRST_BLOCK_FRAMES + FRAMES_PER_BLOCK - 2)
     ),
     steps=st.lists(
         st.one_of(st.lists(st.integers(1, 12), min_size=1, max_size=6), st.integers(1, 9)), max_size=8
@@ -121,36 +121,36 @@ def test_a_truncation_changes_nothing_of_the_frames_that_stay(tmp_path: Path) ->
 
 def test_the_header_comes_back_as_it_was_published(tmp_path: Path) -> None:
     indexed = Indexed(tmp_path / "shm")
-    indexed.index.publish(HEADER)
-    assert indexed.index.header() == HEADER
+    indexed.index.publish_header(HEADER)
+    assert indexed.index.read_header() == HEADER
     indexed.index.close()
 
 
 @pytest.mark.parametrize("at", [0, 12, 16, 47, 48 + 16, 95])
 def test_a_header_of_which_a_byte_differs_is_not_believed(tmp_path: Path, at: int) -> None:
     indexed = Indexed(tmp_path / "shm")
-    indexed.index.publish(HEADER)
+    indexed.index.publish_header(HEADER)
     raw = bytearray(indexed.path.read_bytes())
     raw[at] ^= 1
     indexed.path.write_bytes(raw)
     with pytest.raises(Corrupt):
-        indexed.index.header()
+        indexed.index.read_header()
     indexed.index.close()
 
 
-class Recorder(RealWalIo):
+class Recorder(RealWalFileOperations):
     """Notes the order of stores into the header."""
 
     def __init__(self) -> None:
         self.seen: list[str] = []
 
-    def copy(self, target: memoryview, offset: int, data: bytes) -> None:
+    def copy_to_mapped_memory(self, target: memoryview, offset: int, data: bytes) -> None:
         self.seen.append(f"copy at {offset}")
-        super().copy(target, offset, data)
+        super().copy_to_mapped_memory(target, offset, data)
 
-    def barrier(self) -> None:
+    def memory_barrier(self) -> None:
         self.seen.append("barrier")
-        super().barrier()
+        super().memory_barrier()
 
 
 def test_the_second_copy_is_stored_before_the_first_with_a_barrier_between(tmp_path: Path) -> None:
@@ -158,6 +158,6 @@ def test_the_second_copy_is_stored_before_the_first_with_a_barrier_between(tmp_p
     path.write_bytes(bytes(BLOCK_BYTES))
     recorder = Recorder()
     index = WalIndex(path, recorder)
-    index.publish(HEADER)
+    index.publish_header(HEADER)
     assert recorder.seen == ["copy at 48", "barrier", "copy at 0"]
     index.close()

@@ -45,9 +45,9 @@ def test_silent_dedicated_replica_is_avoided_and_reported() -> None:
         await serving(world, "", "")
         world.down |= {REPLICA}
         await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
-        assert (await world.nearest("shop"), world.calls["report_lost"]) == (PRIMARY, 0)
-        await asyncio.sleep(limits.HEALTH_POLL_SECONDS * (limits.MISSED_HEALTH_POLLS - 1))
-        assert world.calls["report_lost"] == 1
+        assert (await world.nearest("shop"), world.calls["report_unresponsive_replica"]) == (PRIMARY, 0)
+        await asyncio.sleep(limits.HEALTH_POLL_SECONDS * (limits.MAX_MISSED_HEALTH_POLLS - 1))
+        assert world.calls["report_unresponsive_replica"] == 1
         world.down.clear()
         await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
         assert await world.nearest("shop") == REPLICA
@@ -60,7 +60,7 @@ def test_silent_primary_is_not_reported_and_its_replica_keeps_serving() -> None:
         await serving(world, "", "")
         world.down.add(PRIMARY)
         await asyncio.sleep(60)
-        assert (await world.nearest("shop"), world.calls["report_lost"]) == (REPLICA, 0)
+        assert (await world.nearest("shop"), world.calls["report_unresponsive_replica"]) == (REPLICA, 0)
 
     in_world(case)
 
@@ -75,7 +75,7 @@ def test_silent_host_costs_no_update_per_guest_and_no_report() -> None:
         world.down.clear()
         await asyncio.sleep(2.5)
         assert await world.nearest("shop") == REPLICA
-        assert (world.routes_sent, world.calls["report_lost"]) == (sent, 0)
+        assert (world.routes_sent, world.calls["report_unresponsive_replica"]) == (sent, 0)
 
     in_world(case)
 
@@ -112,11 +112,11 @@ def test_forgotten_database_leaves_no_health_behind() -> None:
     async def case(world: World) -> None:
         await world.add(entry := database("shop", "", OTHER_HOST))
         watch = HealthMonitor(world.peers, lambda _: None, lambda: None)
-        watch.follow(entry.route)
+        watch.watch_route(entry.route)
         task = asyncio.create_task(watch.run())
         await asyncio.sleep(3)
         assert watch.health_by_actor
-        watch.forget("shop")
+        watch.forget_database("shop")
         await asyncio.sleep(3)
         assert not watch.health_by_actor
         task.cancel()

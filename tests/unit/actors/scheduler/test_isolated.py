@@ -18,7 +18,7 @@ from raylite.actors.scheduler import isolated
 from raylite.actors.scheduler.isolated import IsolatedReader
 from raylite.actors.scheduler.isolated_protocol import DatabaseFile
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Cancelled, Error, Interrupted, LimitExceeded, Unreachable
@@ -48,7 +48,7 @@ def path(tmp_path: Path) -> str:
 
 @pytest.fixture(autouse=True)
 def writer(path: str) -> Iterator[Engine]:
-    with closing(Engine.writer(path)) as engine:
+    with closing(Engine.open_writer(path)) as engine:
         write(engine, "CREATE TABLE t (a)")
         write(engine, "INSERT INTO t VALUES (NULL), (-9223372036854775808), (1.5), ('é'), (x'00ff')")
         yield engine
@@ -68,7 +68,7 @@ def query(sql: str, *params: Value, number: int = 0) -> Query:
     return Query("test", Mode.RUN, (Statement(sql, params),), "", 30.0, number=number, only_reads=True)
 
 
-def run(reader: Reader, sql: str, seconds: float = 30.0, number: int = 0) -> Execution:
+def run(reader: Reader, sql: str, seconds: float = 30.0, number: int = 0) -> ExecutionResult:
     return reader.read(query(sql, number=number), seconds)
 
 
@@ -104,11 +104,11 @@ def run_stuck(reader: Reader, stop: Callable[[], object], number: int = 0) -> Er
     return error
 
 
-def comparable(done: Execution) -> object:
+def comparable(done: ExecutionResult) -> object:
     results = [
         (one.columns, one.rows, msgspec.structs.replace(one.meta, duration_ms=0)) for one in done.results
     ]
-    return results, done.wrote, done.forward, type(done.error), str(done.error)
+    return results, done.wrote, done.needs_writer, type(done.error), str(done.error)
 
 
 @pytest.mark.parametrize("on_primary", [True, False])
@@ -128,11 +128,11 @@ def test_results_and_errors_equal_the_engines(path: str, on_primary: bool) -> No
         Query("test", Mode.BATCH, (Statement("SELECT 1"), Statement("SELECT a FROM t")), "", 30.0),
     ]
     with (
-        closing((Engine.primary_reader if on_primary else Engine.replica_reader)(path)) as engine,
+        closing((Engine.open_primary_reader if on_primary else Engine.open_replica_reader)(path)) as engine,
         closing(Reader(path, DEFAULT_CONFIG, on_primary=on_primary)) as reader,
     ):
         for one in queries:
-            engine.set_counters(COUNTERS)
+            engine.set_change_counters(COUNTERS)
             assert comparable(reader.read(one, 30.0)) == comparable(engine.execute(one, 30.0))
 
 

@@ -13,12 +13,12 @@ import pytest
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.read_pool import ReadPool, WriterCounters
-from raylite.actors.scheduler.request import Request, RequestState, Transition
-from raylite.actors.scheduler.resources import Resources
+from raylite.actors.scheduler.request import RequestEvent, RequestState, ScheduledRequest
+from raylite.actors.scheduler.resources import SqlResources
 from raylite.actors.scheduler.workers import DatabaseWorkers
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Error, LimitExceeded, Overloaded, Unreachable
 from raylite.policies.query import Mode, Query, Statement
@@ -27,22 +27,22 @@ FAST = "SELECT a FROM t"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 
 
-class Read(Request):
+class Read(ScheduledRequest):
     """A request that counts its transitions and has a future outcome."""
 
     def __init__(self, sql: str, seconds: float, *, only_reads: bool) -> None:
         query = Query("shop", Mode.RUN, (Statement(sql),), "", seconds, only_reads=only_reads)
         super().__init__(query, boottime(), seconds)
-        self.transitions = Counter[Transition]()
-        self.outcome: asyncio.Future[Execution | Error] = asyncio.get_running_loop().create_future()
+        self.transitions = Counter[RequestEvent]()
+        self.outcome: asyncio.Future[ExecutionResult | Error] = asyncio.get_running_loop().create_future()
 
-    def apply(self, transition: Transition) -> None:
-        super().apply(transition)
+    def apply_event(self, transition: RequestEvent) -> None:
+        super().apply_event(transition)
         self.transitions[transition] += 1
 
-    async def execution(self) -> Execution:
+    async def execution(self) -> ExecutionResult:
         outcome = await self.outcome
-        assert isinstance(outcome, Execution), outcome
+        assert isinstance(outcome, ExecutionResult), outcome
         return outcome
 
 
@@ -60,13 +60,13 @@ class Host:
         self.pool.submit(read)
         return read
 
-    def fill_general_lane(self) -> list[Read]:
+    def occupy_long_read_connections(self) -> list[Read]:
         return [self.submit(ENDLESS) for _ in range(limits.READ_CONNECTIONS)]
 
-    def position(self, deadline: float) -> Bookmark:
-        return origin("0123456789abcdef")
+    def wait_for_read_position(self, deadline: float) -> Bookmark:
+        return initial_bookmark("0123456789abcdef")
 
-    def counters(self) -> WriterCounters:
+    def writer_counters(self) -> WriterCounters:
         return 1, 2, 3
 
     def is_committing(self) -> bool:
@@ -75,18 +75,20 @@ class Host:
     def needs_wal_restart(self) -> bool:
         return self.wal_is_large
 
-    def on_read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+    def on_read_finished(
+        self, request: ScheduledRequest, execution: ExecutionResult, position: Bookmark
+    ) -> None:
         assert isinstance(request, Read)
-        request.apply(Transition.FINISH)
-        request.apply(Transition.RESPOND)
+        request.apply_event(RequestEvent.FINISH)
+        request.apply_event(RequestEvent.RESPOND)
         request.outcome.set_result(execution)
 
-    def fail(self, request: Request, error: Error) -> None:
+    def fail_request(self, request: ScheduledRequest, error: Error) -> None:
         assert isinstance(request, Read)
-        request.apply(Transition.FAIL)
+        request.apply_event(RequestEvent.FAIL)
         request.outcome.set_result(error)
 
-    def stuck(self, error: Error) -> None:
+    def on_statement_stuck(self, error: Error) -> None:
         raise error
 
 
@@ -103,7 +105,7 @@ def run(path: Path, case: Callable[[Host], Coroutine[object, object, None]]) -> 
 
     async def main() -> None:
         workers = DatabaseWorkers(
-            "shop", crashes.append, Resources.dedicated("shop", DEFAULT_CONFIG, crashes.append)
+            "shop", crashes.append, SqlResources.for_dedicated_actor("shop", DEFAULT_CONFIG, crashes.append)
         )
         host = Host(path, workers)
         try:
@@ -123,11 +125,15 @@ async def until(condition: Callable[[], object]) -> None:
         await asyncio.sleep(0.005)
 
 
-def test_fast_reads_pass_while_the_general_lane_is_busy(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "SLOW_SECONDS", 30.0)  # on a busy machine any read can be slow
+def test_fast_reads_pass_while_the_long_read_connections_are_busy(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        limits, "SLOW_QUERY_THRESHOLD_SECONDS", 30.0
+    )  # on a busy machine any read can be slow
 
     async def case(host: Host) -> None:
-        endless = host.fill_general_lane()
+        endless = host.occupy_long_read_connections()
         for read in [host.submit(FAST) for _ in range(10)]:
             assert (await read.execution()).results[0].rows == [(7,)]
         assert all(one.state is RequestState.RUNNING for one in endless)
@@ -136,15 +142,15 @@ def test_fast_reads_pass_while_the_general_lane_is_busy(path: Path, monkeypatch:
     run(path, case)
 
 
-def test_slow_read_leaves_the_express_lane_and_restarts_once(path: Path) -> None:
+def test_slow_read_leaves_the_short_read_connection_and_restarts_once(path: Path) -> None:
     async def case(host: Host) -> None:
         host.wal_is_large = True
         slow = host.submit(ENDLESS, 1.5)
-        await until(lambda: slow.transitions[Transition.REQUEUE])
+        await until(lambda: slow.transitions[RequestEvent.REQUEUE])
         assert not host.pool.pins_wal
         host.wal_is_large = False
         assert isinstance((await slow.execution()).error, LimitExceeded)
-        assert (slow.transitions[Transition.START], slow.transitions[Transition.REQUEUE]) == (2, 1)
+        assert (slow.transitions[RequestEvent.START], slow.transitions[RequestEvent.REQUEUE]) == (2, 1)
 
     run(path, case)
 
@@ -157,24 +163,27 @@ def test_slow_read_runs_even_if_the_wal_never_restarts(path: Path) -> None:
     run(path, case)
 
 
-def test_read_that_gets_no_general_connection_is_rejected(path: Path) -> None:
+def test_read_that_gets_no_long_read_connection_is_rejected(path: Path) -> None:
     async def case(host: Host) -> None:
-        host.fill_general_lane()
+        host.occupy_long_read_connections()
         slow = host.submit(ENDLESS, 1.0)
         assert isinstance(await slow.outcome, Overloaded)
-        assert (slow.state, slow.transitions[Transition.START]) == (RequestState.REJECTED, 1)
+        assert (slow.state, slow.transitions[RequestEvent.START]) == (RequestState.REJECTED, 1)
 
     run(path, case)
 
 
 def test_read_only_clients_have_their_own_queue_limit(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WAITING_QUERIES", 4)
-    monkeypatch.setattr(limits, "HANDOFF_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "WORKER_THREAD_BLOCKING_WAIT_SECONDS", 0.0)
 
     async def case(host: Host) -> None:
-        for only_reads, running in ((True, limits.ISOLATED_READERS), (False, limits.READ_CONNECTIONS + 1)):
+        for only_reads, running in (
+            (True, limits.MAX_READER_PROCESSES),
+            (False, limits.READ_CONNECTIONS + 1),
+        ):
             reads = [host.submit(ENDLESS, only_reads=only_reads) for _ in range(running + 3)]
-            assert [one.is_final for one in reads] == [False] * (running + 2) + [True]
+            assert [one.is_finished for one in reads] == [False] * (running + 2) + [True]
             assert isinstance(reads[-1].outcome.result(), Overloaded)
 
     run(path, case)
@@ -182,7 +191,7 @@ def test_read_only_clients_have_their_own_queue_limit(path: Path, monkeypatch: p
 
 def test_close_ends_running_queued_and_later_reads(path: Path) -> None:
     async def case(host: Host) -> None:
-        reads = [*host.fill_general_lane(), *[host.submit(ENDLESS) for _ in range(3)]]
+        reads = [*host.occupy_long_read_connections(), *[host.submit(ENDLESS) for _ in range(3)]]
         reads.append(host.submit(ENDLESS, only_reads=True))
         await asyncio.gather(host.pool.close(), host.pool.close())
         reads.append(host.submit(FAST))
@@ -192,18 +201,18 @@ def test_close_ends_running_queued_and_later_reads(path: Path) -> None:
 
 
 def test_only_a_trusted_read_that_was_fast_runs_inline(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "SLOW_SECONDS", 30.0)
-    monkeypatch.setattr(limits, "QUICK_READ_MS", 30_000.0)
+    monkeypatch.setattr(limits, "SLOW_QUERY_THRESHOLD_SECONDS", 30.0)
+    monkeypatch.setattr(limits, "FAST_READ_THRESHOLD_MS", 30_000.0)
 
     async def case(host: Host) -> None:
         query = Read(FAST, 60.0, only_reads=False).query
-        assert host.pool.read_inline(query, 60.0) is None
+        assert host.pool.try_read_on_event_loop(query, 60.0) is None
         await host.submit(FAST).outcome
-        found = host.pool.read_inline(query, 60.0)
+        found = host.pool.try_read_on_event_loop(query, 60.0)
         assert found is not None
         assert found[0].results[0].rows == [(7,)]
-        assert host.pool.read_inline(Read(FAST, 60.0, only_reads=True).query, 60.0) is None
+        assert host.pool.try_read_on_event_loop(Read(FAST, 60.0, only_reads=True).query, 60.0) is None
         host.committing = True
-        assert host.pool.read_inline(query, 60.0) is None
+        assert host.pool.try_read_on_event_loop(query, 60.0) is None
 
     run(path, case)

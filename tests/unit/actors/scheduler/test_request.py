@@ -7,12 +7,12 @@ import asyncio
 import pytest
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.request import Request, RequestQueue, RequestState, Transition
+from raylite.actors.scheduler.request import RequestEvent, RequestQueue, RequestState, ScheduledRequest
 from raylite.policies.query import Mode, Query
 
 
-def request(seconds: float = 100.0) -> Request:
-    return Request(Query("shop", Mode.RUN, (), "", seconds), boottime(), seconds)
+def request(seconds: float = 100.0) -> ScheduledRequest:
+    return ScheduledRequest(Query("shop", Mode.RUN, (), "", seconds), boottime(), seconds)
 
 
 @pytest.mark.parametrize(
@@ -28,23 +28,23 @@ def request(seconds: float = 100.0) -> Request:
 def test_final_state_allows_no_transition(transitions: str, state: RequestState) -> None:
     one = request()
     for name in transitions.split():
-        assert not one.is_final
-        one.apply(Transition[name])
-    assert (one.state, one.is_final) == (state, True)
-    for transition in Transition:
+        assert not one.is_finished
+        one.apply_event(RequestEvent[name])
+    assert (one.state, one.is_finished) == (state, True)
+    for transition in RequestEvent:
         with pytest.raises(KeyError):
-            one.apply(transition)
+            one.apply_event(transition)
 
 
 @pytest.mark.parametrize("seconds", [0.01, 1.0, 3600.0])
 def test_request_expires_before_its_deadline(seconds: float) -> None:
     one = request(seconds)
-    assert one.arrived < one.start_deadline < one.deadline
+    assert one.arrived_at < one.queue_deadline < one.deadline
 
 
 def test_queue_keeps_its_order() -> None:
     async def main() -> None:
-        queue = RequestQueue[Request](lambda _: None)
+        queue = RequestQueue[ScheduledRequest](lambda _: None)
         first, second, third = request(), request(), request()
         queue.push(second)
         queue.push(third)
@@ -59,8 +59,8 @@ def test_queue_keeps_its_order() -> None:
 
 def test_only_queued_requests_expire_wherever_they_are_in_the_queue() -> None:
     async def main() -> None:
-        expired = asyncio.Queue[Request]()
-        queue = RequestQueue[Request](expired.put_nowait)
+        expired = asyncio.Queue[ScheduledRequest]()
+        queue = RequestQueue[ScheduledRequest](expired.put_nowait)
         queue.push(request(0.0))
         queue.drain()
         patient, removed, early, late = request(), request(0.01), request(0.02), request(0.06)
@@ -69,7 +69,7 @@ def test_only_queued_requests_expire_wherever_they_are_in_the_queue() -> None:
         queue.remove(removed)
         async with asyncio.timeout(30):
             assert {await expired.get(), await expired.get()} == {early, late}
-        assert boottime() >= late.start_deadline
+        assert boottime() >= late.queue_deadline
         assert [*queue] == [patient]
 
     asyncio.run(main())

@@ -10,8 +10,8 @@ from functools import partial
 
 import pytest
 
-from raylite.actors.scheduler.job import Job
-from raylite.actors.scheduler.resources import Resources
+from raylite.actors.scheduler.job import ThreadJob
+from raylite.actors.scheduler.resources import SqlResources
 from raylite.actors.scheduler.workers import DatabaseWorkers, JobQueue
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
@@ -23,7 +23,7 @@ WAIT_SECONDS = 30.0
 @contextlib.asynccontextmanager
 async def started(crash: Callable[[BaseException], None]) -> AsyncGenerator[DatabaseWorkers]:
     workers = DatabaseWorkers(
-        "test workers", crash, Resources.dedicated("test workers", DEFAULT_CONFIG, crash)
+        "test workers", crash, SqlResources.for_dedicated_actor("test workers", DEFAULT_CONFIG, crash)
     )
     try:
         async with asyncio.timeout(WAIT_SECONDS):
@@ -69,13 +69,13 @@ def test_done_is_called_once_on_the_loop(wait: bool) -> None:
     async def case(workers: DatabaseWorkers) -> None:
         ended = asyncio.Event()
 
-        def done(job: Job[int]) -> None:
+        def done(job: ThreadJob[int]) -> None:
             calls.append((job.result(), threading.get_ident()))
             ended.set()
 
         for number in range(200):
             ended.clear()
-            workers.start(partial(int, number), done, wait=wait)
+            workers.start_job(partial(int, number), done, wait=wait)
             await ended.wait()
 
     assert not run(case)
@@ -83,11 +83,11 @@ def test_done_is_called_once_on_the_loop(wait: bool) -> None:
 
 
 def test_waiting_start_calls_done_before_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "HANDOFF_SECONDS", WAIT_SECONDS)
+    monkeypatch.setattr(limits, "WORKER_THREAD_BLOCKING_WAIT_SECONDS", WAIT_SECONDS)
 
     async def case(workers: DatabaseWorkers) -> None:
         results: list[int] = []
-        workers.start(lambda: 7, lambda job: results.append(job.result()), wait=True)
+        workers.start_job(lambda: 7, lambda job: results.append(job.result()), wait=True)
         assert results == [7]
 
     assert not run(case)
@@ -95,7 +95,7 @@ def test_waiting_start_calls_done_before_it_returns(monkeypatch: pytest.MonkeyPa
 
 def test_blocking_budget_is_restored_when_the_loop_runs() -> None:
     async def case(workers: DatabaseWorkers) -> None:
-        workers.add_blocked_time(limits.SLOW_SECONDS)
+        workers.add_loop_blocked_time(limits.SLOW_QUERY_THRESHOLD_SECONDS)
         allowed = [workers.may_block_loop]
         await asyncio.sleep(0)
         assert [*allowed, workers.may_block_loop] == [False, True]
@@ -107,8 +107,8 @@ def test_watch_is_called_while_the_job_runs() -> None:
     async def case(workers: DatabaseWorkers) -> None:
         for _ in range(2):  # the timer stops between jobs and must start again
             watched = threading.Event()
-            done: asyncio.Future[Job[bool]] = asyncio.get_running_loop().create_future()
-            workers.start(partial(watched.wait, WAIT_SECONDS), done.set_result, watched.set, wait=True)
+            done: asyncio.Future[ThreadJob[bool]] = asyncio.get_running_loop().create_future()
+            workers.start_job(partial(watched.wait, WAIT_SECONDS), done.set_result, watched.set, wait=True)
             assert (await done).result()
             await asyncio.sleep(0.03)
 
@@ -118,17 +118,17 @@ def test_watch_is_called_while_the_job_runs() -> None:
 def test_exception_in_a_callback_crashes_the_actor() -> None:
     error = RuntimeError("a bug")
 
-    def done(_job: Job[int]) -> None:
+    def done(_job: ThreadJob[int]) -> None:
         raise error
 
     async def case(workers: DatabaseWorkers) -> None:
-        workers.start(int, done)
+        workers.start_job(int, done)
 
     assert run(case) == [error]
 
 
 def test_stop_waits_for_the_running_job_and_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "CLOSE_DATABASE_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "DATABASE_CLOSE_TIMEOUT_SECONDS", 0.0)
 
     async def case(workers: DatabaseWorkers) -> None:
         thread, release = await workers.run(threading.current_thread), threading.Event()

@@ -8,16 +8,16 @@ from typing import Any, cast
 
 from tests.unit import virtual_loop
 
-from raylite.actors.service.links import RECONNECT_BACKOFF, ActorLink
-from raylite.actors.service.service import Service
+from raylite.actors.service.links import RECONNECT_BACKOFF, ReconnectingActorLink
+from raylite.actors.service.service import ActorService
 
 
 class Refused:
     """A connection that the other side has ended."""
 
     def __init__(self) -> None:
-        self.closed = asyncio.get_running_loop().create_future()
-        self.closed.set_result("it is not the primary, or not yet")
+        self.close_reason_future = asyncio.get_running_loop().create_future()
+        self.close_reason_future.set_result("it is not the primary, or not yet")
 
     def close(self) -> None:
         """It is."""
@@ -41,18 +41,18 @@ class Dialling:
 def test_an_actor_that_refuses_is_not_dialled_again_without_a_pause() -> None:
     async def body() -> None:
         service, waits = Dialling(), 8
-        link = ActorLink(
-            cast(Service, service),
+        link = ReconnectingActorLink(
+            cast(ActorService, service),
             "primary:shop",
             on_up=lambda _: None,
             on_down=lambda: None,
             handler=lambda _connection, _payload: None,
         )
         began = asyncio.get_running_loop().time()
-        await asyncio.sleep(waits * RECONNECT_BACKOFF.first_seconds)
+        await asyncio.sleep(waits * RECONNECT_BACKOFF.first_delay_seconds)
         took = asyncio.get_running_loop().time() - began
         link.close()
-        assert 1 <= service.dials <= 1 + took / (RECONNECT_BACKOFF.first_seconds / 2)
+        assert 1 <= service.dials <= 1 + took / (RECONNECT_BACKOFF.first_delay_seconds / 2)
 
     asyncio.run(body())
 
@@ -60,8 +60,8 @@ def test_an_actor_that_refuses_is_not_dialled_again_without_a_pause() -> None:
 def test_on_demand_link_dials_only_when_wanted() -> None:
     async def body() -> None:
         service = Dialling()
-        link = ActorLink(
-            cast(Service, service),
+        link = ReconnectingActorLink(
+            cast(ActorService, service),
             "follower:0",
             on_up=lambda _: None,
             on_down=lambda: None,

@@ -9,7 +9,7 @@ import pytest
 from tests.services.local_system import LocalSurroundings
 
 from raylite.actors.core.messages import InspectLog
-from raylite.actors.service.service import Service
+from raylite.actors.service.service import ActorService
 from raylite.actors.stream.codec import Payload, encode_payload
 from raylite.actors.stream.connection import Connection
 from raylite.policies.regions import Regions
@@ -18,15 +18,15 @@ from raylite.policies.system import Settings
 SETTINGS = Settings("system", "", b"k" * 32, Regions())
 
 
-class Broken(Service):
-    def handle(
+class Broken(ActorService):
+    def handle_request(
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
         raise KeyError("a bug")
 
 
 class Nowhere(LocalSurroundings):
-    def host(self) -> str:
+    def node_address(self) -> str:
         return "192.0.2.1"  # no address of this machine
 
 

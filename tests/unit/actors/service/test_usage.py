@@ -11,7 +11,7 @@ import pytest
 from raylite.actors.service import responses
 from raylite.actors.service.metrics import Metric, actor_metrics
 from raylite.actors.service.responses import QueryResponder
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Overloaded, StatementError
@@ -38,9 +38,11 @@ FOLLOWER = ActorStatus("follower:0", "follower", "weur", 1, "storing", databases
 HOST = ActorStatus("host:weur:0", "host", "weur", 1, "serving", lag_ms=0.0, databases=9, capacity=1000)
 
 
-def execution(read: int | None = None, written: int | None = None, error: Error | None = None) -> Execution:
+def execution(
+    read: int | None = None, written: int | None = None, error: Error | None = None
+) -> ExecutionResult:
     results = [] if error else [Rows((), [], StatementMeta(0.0, 0, 0, False, 0, read, written))]
-    return Execution(results, wrote=bool(written), error=error)
+    return ExecutionResult(results, wrote=bool(written), error=error)
 
 
 @pytest.fixture
@@ -48,17 +50,18 @@ def served(monkeypatch: pytest.MonkeyPatch) -> QueryResponder:
     """Has answered queries that took 0.2 ms, 3 ms and 200 s, refused one, and was asked a wrong one."""
     monkeypatch.setattr(responses, "boottime", lambda: 1000.0)
     served = QueryResponder("primary:shop", "weur", primary=True)
-    answer = served.answer(ASKED, execution(read=5), MARK, 1000 - 0.0002)
+    answer = served.build_response(ASKED, execution(read=5), MARK, 1000 - 0.0002)
     assert isinstance(answer, Answer)
     assert answer.bookmark == str(MARK)
-    served.answer(ASKED, execution(read=1, written=2), MARK, 1000 - 0.003)
+    served.build_response(ASKED, execution(read=1, written=2), MARK, 1000 - 0.003)
     assert isinstance(
-        served.answer(ASKED, execution(error=StatementError("no such table")), MARK, 1000 - 0.004), Failure
+        served.build_response(ASKED, execution(error=StatementError("no such table")), MARK, 1000 - 0.004),
+        Failure,
     )
     assert isinstance(
-        served.answer(ASKED, execution(error=Overloaded("cold storage", 9)), MARK, 900), Failure
+        served.build_response(ASKED, execution(error=Overloaded("cold storage", 9)), MARK, 900), Failure
     )
-    served.answer(ASKED, execution(), MARK, 800)
+    served.build_response(ASKED, execution(), MARK, 800)
     return served
 
 
@@ -100,13 +103,15 @@ def test_texts_with_other_values_are_the_same(text: str, plain: str) -> None:
 def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "STATS_STATEMENTS", 4)
+    monkeypatch.setattr(limits, "MAX_STATEMENTS_IN_STATS", 4)
     served = QueryResponder("primary:shop", "weur", primary=True)
     for name, ms in [("a", 5.0), ("a", 7.0), ("b", 1.0), ("c", 9.0), ("d", 2.0), ("e", 0.5), ("a", 1.0)]:
         for value in (1, 2):
             did = StatementMeta(ms, 0, 0, False, 0, 3, 0)
             query = Query("id", Mode.RUN, (Statement(f"SELECT {name} FROM t WHERE n = {value}"),), "", 1.0)
-            served.answer(query, Execution([Rows(("n",), [(1,)], did)], wrote=False), MARK, 999.0)
+            served.build_response(
+                query, ExecutionResult([Rows(("n",), [(1,)], did)], wrote=False), MARK, 999.0
+            )
     texts = {name: served.statement_totals.get(f"SELECT {name} FROM t WHERE n = ?") for name in "abcde"}
     assert texts["a"] == StatementTotals(runs=6, ms=26.0, slowest_ms=7.0, rows_read=18, returned=6)
     assert texts["c"] == StatementTotals(runs=2, ms=18.0, slowest_ms=9.0, rows_read=6, returned=2)
@@ -116,14 +121,14 @@ def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
 
 def test_guest_keeps_few_statements() -> None:
     served = QueryResponder("primary:shop", "weur", primary=True)
-    served.join_host(QueryResponder("host:weur:0", "weur", primary=False))
-    for number in range(3 * responses.HOSTED_STATS_STATEMENTS):
+    served.share_totals_with_host(QueryResponder("host:weur:0", "weur", primary=False))
+    for number in range(3 * responses.MAX_TRACKED_STATEMENTS_WHEN_HOSTED):
         query = Query("id", Mode.RUN, (Statement(f"SELECT n FROM t{number}"),), "", 1.0)
-        served.answer(query, execution(), MARK, 0.0)
+        served.build_response(query, execution(), MARK, 0.0)
     assert (
-        responses.HOSTED_STATS_STATEMENTS // 2
+        responses.MAX_TRACKED_STATEMENTS_WHEN_HOSTED // 2
         <= len(served.statement_totals)
-        <= responses.HOSTED_STATS_STATEMENTS
+        <= responses.MAX_TRACKED_STATEMENTS_WHEN_HOSTED
     )
 
 

@@ -8,7 +8,7 @@ import pytest
 from raylite.actors.sqlite import trace
 from raylite.actors.sqlite.commits import CommitNotifier
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.internal_sql import COMMIT, InternalSql
+from raylite.actors.sqlite.internal_sql import COMMIT_SQL, InternalSql
 from raylite.policies.errors import LimitExceeded
 from raylite.policies.query import Mode, Query, Statement
 
@@ -34,12 +34,12 @@ def engine(tmp_path, monkeypatch, delivered):
         delays.append(3600)
         return begins(self)
 
-    monkeypatch.setattr(trace, "_PROGRESS_STEPS", 1)
+    monkeypatch.setattr(trace, "_VM_STEPS_PER_PROGRESS_CALLBACK", 1)
     monkeypatch.setattr(trace, "boottime", lambda: clock() + (delays.pop() if delays else 0))
     monkeypatch.setattr(CommitNotifier, "on_commit_start", slow_commit)
     with closing(apsw.Connection(path)) as connection:
         list(connection.execute("PRAGMA journal_mode=WAL; CREATE TABLE t (a)"))
-    with closing(Engine.writer(path, lambda frames, _: delivered.append(frames))) as writer:
+    with closing(Engine.open_writer(path, lambda frames, _: delivered.append(frames))) as writer:
         yield writer
 
 
@@ -62,7 +62,7 @@ def test_batch_succeeds_despite_an_error_after_its_commit(engine, delivered, mon
 
     def fail_after_commit(self, sql):
         rows = once(self, sql)
-        if sql == COMMIT:
+        if sql == COMMIT_SQL:
             raise MemoryError
         return rows
 

@@ -15,7 +15,7 @@ def test_digest_matches_the_image_without_loading_it(tmp_path: Path) -> None:
     path = str(tmp_path / "shop.sqlite")
     with closing(apsw.Connection(path)) as writer:
         writer.execute("PRAGMA journal_mode=WAL; PRAGMA wal_autocheckpoint=0; CREATE TABLE t (a)").fetchall()
-        with closing(Engine.replica_reader(path)) as engine:
+        with closing(Engine.open_replica_reader(path)) as engine:
             for sql in (
                 "INSERT INTO t VALUES (randomblob(3000000))",
                 "PRAGMA wal_checkpoint",
@@ -26,5 +26,8 @@ def test_digest_matches_the_image_without_loading_it(tmp_path: Path) -> None:
                 writer.execute(sql).fetchall()
                 image = writer.serialize("main")
                 apsw.memory_high_water(True)
-                assert engine.digest() == (len(image) // 4096, blake2b(image, digest_size=16).hexdigest())
+                assert engine.compute_digest() == (
+                    len(image) // 4096,
+                    blake2b(image, digest_size=16).hexdigest(),
+                )
                 assert apsw.memory_high_water() - apsw.memory_used() < 1_000_000

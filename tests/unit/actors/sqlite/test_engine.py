@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
-from raylite.actors.features.files.load import open_immutable
+from raylite.actors.features.files.load import open_immutable_database
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite import trace
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution, GroupRolledBack
+from raylite.actors.sqlite.execution import ExecutionResult, GroupRolledBack
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -37,14 +37,14 @@ class Database:
         self.path = folder / "db"
         self.path.write_bytes(EMPTY_DATABASE)
         self.commits: list[int] = []
-        self.writer = Engine.writer(
+        self.writer = Engine.open_writer(
             str(self.path),
             lambda frames, _: self.commits.append(frames),
             config,
             extensions=WRITER_EXTENSIONS,
         )
 
-    def run(self, sql: str, *params: Value) -> Execution:
+    def run(self, sql: str, *params: Value) -> ExecutionResult:
         return run(self.writer, sql, *params)
 
     def values(self, sql: str) -> list[tuple[Value, ...]]:
@@ -55,15 +55,15 @@ def query(mode: Mode, *statements: Statement) -> Query:
     return Query("test", mode, statements, "", 10.0)
 
 
-def run(engine: Engine, sql: str, *params: Value) -> Execution:
+def run(engine: Engine, sql: str, *params: Value) -> ExecutionResult:
     return engine.execute(query(Mode.RUN, Statement(sql, params)), 10.0)
 
 
-def batch(engine: Engine, *texts: str) -> Execution:
+def batch(engine: Engine, *texts: str) -> ExecutionResult:
     return engine.execute(query(Mode.BATCH, *(Statement(text) for text in texts)), 10.0)
 
 
-def script(engine: Engine, text: str) -> Execution:
+def script(engine: Engine, text: str) -> ExecutionResult:
     return engine.execute(query(Mode.SCRIPT, Statement(text)), 10.0)
 
 
@@ -84,7 +84,7 @@ def database(tmp_path: Path, config: Config) -> Iterator[Database]:
 
 def test_a_write_then_a_read_give_rows_columns_and_what_they_did(database: Database) -> None:
     wrote = database.run("INSERT INTO t (name) VALUES (?), (?) RETURNING id", "ada", "bob")
-    assert (wrote.error, wrote.wrote, wrote.forward) == (None, True, False)
+    assert (wrote.error, wrote.wrote, wrote.needs_writer) == (None, True, False)
     assert wrote.results[0].rows == [(1,), (2,)]
     meta = wrote.results[0].meta
     assert meta.own_changes == 2
@@ -230,7 +230,7 @@ def test_commits_of_a_script_are_handed_on_before_the_next_statement_runs(tmp_pa
     path.write_bytes(EMPTY_DATABASE)
     seen: list[Value] = []
     other = connect(str(path), apsw.SQLITE_OPEN_READONLY)
-    engine = Engine.writer(
+    engine = Engine.open_writer(
         str(path), lambda _frames, _done: seen.append(next(iter(other.execute("SELECT max(a) FROM t")))[0])
     )
     script(
@@ -242,7 +242,7 @@ def test_commits_of_a_script_are_handed_on_before_the_next_statement_runs(tmp_pa
 
 
 def test_an_empty_script_does_nothing(database: Database) -> None:
-    assert script(database.writer, " ;; -- nothing\n") == Execution([], False)
+    assert script(database.writer, " ;; -- nothing\n") == ExecutionResult([], False)
 
 
 @pytest.mark.parametrize(
@@ -300,12 +300,12 @@ def test_after_a_commit_that_was_never_handed_on_nothing_is_run(
     path = tmp_path / "db"
     path.write_bytes(EMPTY_DATABASE)
     handed_on: list[int] = []
-    engine = Engine.writer(str(path), lambda frames, _: handed_on.append(frames))
+    engine = Engine.open_writer(str(path), lambda frames, _: handed_on.append(frames))
     with monkeypatch.context() as patch:
         patch.setattr(StatementRun, "result", fails)
         create = query(Mode.RUN, Statement("CREATE TABLE t (a)"))
         with pytest.raises(MemoryError):
-            _ = engine.execute_group([create], 5.0) if together else engine.execute(create, 5.0)
+            _ = engine.execute_group_commit([create], 5.0) if together else engine.execute(create, 5.0)
     assert handed_on == []
     assert isinstance(run(engine, "SELECT 1").error, Unreachable)
     engine.close()
@@ -315,10 +315,10 @@ def test_an_on_commit_that_raises_ends_the_engine(tmp_path: Path) -> None:
     path = tmp_path / "db"
     path.write_bytes(EMPTY_DATABASE)
 
-    def refuse(_frames: int, _done: Sequence[Execution]) -> None:
+    def refuse(_frames: int, _done: Sequence[ExecutionResult]) -> None:
         raise Corrupt("the WAL", "frame 1", "test")
 
-    engine = Engine.writer(str(path), refuse)
+    engine = Engine.open_writer(str(path), refuse)
     with pytest.raises(Corrupt, match="frame 1"):
         run(engine, "CREATE TABLE t (a)")
     after = run(engine, "SELECT 1")
@@ -332,11 +332,11 @@ def test_an_on_commit_that_raises_ends_a_script_at_once(tmp_path: Path) -> None:
     path.write_bytes(EMPTY_DATABASE)
     calls: list[int] = []
 
-    def refuse(frames: int, _done: Sequence[Execution]) -> None:
+    def refuse(frames: int, _done: Sequence[ExecutionResult]) -> None:
         calls.append(frames)
         raise OSError("test")
 
-    engine = Engine.writer(str(path), refuse)
+    engine = Engine.open_writer(str(path), refuse)
     with pytest.raises(OSError, match="test"):
         script(engine, "CREATE TABLE t (a); CREATE TABLE u (a); CREATE TABLE v (a)")
     assert len(calls) == 1
@@ -364,7 +364,7 @@ def test_nothing_is_checkpointed_unless_asked_not_even_at_the_close(tmp_path: Pa
         made.run("INSERT INTO t VALUES (hex(randomblob(4000)))")
     made.writer.close()
     assert made.path.read_bytes() == EMPTY_DATABASE
-    again = Engine.writer(str(made.path))
+    again = Engine.open_writer(str(made.path))
     frames, copied = again.checkpoint_passive()
     assert frames == copied > 1000
     assert made.path.stat().st_size > 1 << 20
@@ -373,22 +373,22 @@ def test_nothing_is_checkpointed_unless_asked_not_even_at_the_close(tmp_path: Pa
 
 def test_only_an_existing_database_in_wal_mode_opens(tmp_path: Path) -> None:
     with pytest.raises(Unreachable):
-        Engine.writer(str(tmp_path / "missing"))
+        Engine.open_writer(str(tmp_path / "missing"))
     plain = connect(str(tmp_path / "plain"), apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE)
     plain.execute("CREATE TABLE t (a)")
     plain.close()
     with pytest.raises(Corrupt, match="not WAL"):
-        Engine.writer(str(tmp_path / "plain"))
+        Engine.open_writer(str(tmp_path / "plain"))
     (tmp_path / "junk").write_bytes(b"junk" * 4096)
     with pytest.raises(Corrupt):
-        Engine.writer(str(tmp_path / "junk"))
+        Engine.open_writer(str(tmp_path / "junk"))
 
 
 def test_closing_twice_is_harmless_and_interrupting_a_closed_engine_too(
     database: Database, tmp_path: Path
 ) -> None:
     (tmp_path / "other").write_bytes(EMPTY_DATABASE)
-    engine = Engine.writer(str(tmp_path / "other"))
+    engine = Engine.open_writer(str(tmp_path / "other"))
     engine.close()
     engine.close()
     engine.interrupt()
@@ -400,7 +400,7 @@ def test_integrity_check_tells_what_is_wrong(tmp_path: Path, database: Database)
     image = bytearray(database.path.read_bytes())
     image[4096:4100] = b"\xff\xff\xff\xff"
     (tmp_path / "bad").write_bytes(image)
-    engine = Engine.writer(str(tmp_path / "bad"))
+    engine = Engine.open_writer(str(tmp_path / "bad"))
     assert engine.integrity_check() != []
     assert isinstance(run(engine, "SELECT * FROM t").error, Corrupt)
     engine.close()
@@ -454,7 +454,7 @@ def test_a_statement_that_follows_itself_in_a_batch_does_and_says_what_it_does_e
 LONG = "WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 1000000) SELECT max(i) FROM n"
 
 
-def impatient(engine: Engine, mode: Mode, *texts: str, budget_seconds: float = -1.0) -> Execution:
+def impatient(engine: Engine, mode: Mode, *texts: str, budget_seconds: float = -1.0) -> ExecutionResult:
     return engine.execute(
         query(mode, *(Statement(text) for text in texts)), 30.0, budget_seconds=budget_seconds
     )
@@ -471,10 +471,10 @@ def test_what_has_only_read_for_long_is_put_aside(database: Database, tmp_path: 
             LONG,
         ),
     ):
-        assert (found.slow_sql, found.results, found.wrote, found.error) == (text, [], False, None)
+        assert (found.over_budget_sql, found.results, found.wrote, found.error) == (text, [], False, None)
     assert database.values("SELECT count(*) FROM u") == [(0,)]
     impatient(database.writer, Mode.RUN, LONG, budget_seconds=0.0001)
-    database.writer.replace(open_immutable(tmp_path / "other"))
+    database.writer.replace_database(open_immutable_database(tmp_path / "other"))
     assert len(database.commits) == 2
 
 
@@ -485,21 +485,21 @@ def test_what_writes_is_never_put_aside(database: Database) -> None:
         impatient(database.writer, Mode.BATCH, "INSERT INTO u VALUES (1)", LONG),
         impatient(database.writer, Mode.SCRIPT, f"INSERT INTO u VALUES (2); {LONG}"),
     ):
-        assert (found.slow_sql, found.wrote, found.error) == ("", True, None)
+        assert (found.over_budget_sql, found.wrote, found.error) == ("", True, None)
     assert database.values("SELECT a FROM u") == [(1_000_000,), (1,), (2,)]
 
 
 def test_a_commit_has_begun_before_others_may_see_it_and_ends_once_it_was_handed_on(
     database: Database, tmp_path: Path
 ) -> None:
-    commits = database.writer.commits
-    noted, open_ones = commits.on_frame_count, list[int]()
+    commits = database.writer.commit_notifier
+    noted, open_ones = commits.on_wal_frame_count, list[int]()
 
     def note(frames: int) -> None:
-        open_ones.append(commits.begun - commits.ended)
+        open_ones.append(commits.started_commit_count - commits.finished_commit_count)
         noted(frames)
 
-    commits.on_frame_count = note
+    commits.on_wal_frame_count = note
     database.run("CREATE TABLE u (a UNIQUE)")
     database.run("INSERT INTO u VALUES (1) RETURNING a")
     assert database.run("INSERT INTO u VALUES (1)").error
@@ -507,14 +507,14 @@ def test_a_commit_has_begun_before_others_may_see_it_and_ends_once_it_was_handed
     batch(database.writer, "INSERT INTO u VALUES (2)", "SELECT a FROM u", "DELETE FROM u WHERE a = 2")
     assert batch(database.writer, "INSERT INTO u VALUES (2)", "INSERT INTO u VALUES (1)").error
     script(database.writer, "INSERT INTO u VALUES (3); INSERT INTO u VALUES (4); SELECT 1")
-    database.writer.execute_group([query(Mode.RUN, Statement("INSERT INTO u VALUES (5)"))], 1.0)
+    database.writer.execute_group_commit([query(Mode.RUN, Statement("INSERT INTO u VALUES (5)"))], 1.0)
     database.run("VACUUM")
     database.run("CREATE VIRTUAL TABLE f USING fts5 (a)")
     (tmp_path / "other").write_bytes(EMPTY_DATABASE)
-    database.writer.replace(open_immutable(tmp_path / "other"))
+    database.writer.replace_database(open_immutable_database(tmp_path / "other"))
     assert len(open_ones) == len(database.commits) == 9
     assert set(open_ones) == {1}
-    assert commits.begun == commits.ended
+    assert commits.started_commit_count == commits.finished_commit_count
 
 
 def test_after_a_shared_transaction_that_failed_the_last_row_is_the_one_before(database: Database) -> None:
@@ -525,9 +525,9 @@ def test_after_a_shared_transaction_that_failed_the_last_row_is_the_one_before(d
         for sql in ("INSERT INTO u VALUES (999)", "INSERT INTO nowhere VALUES (5)")
     ]
     with pytest.raises(GroupRolledBack):
-        database.writer.execute_group(sent, 1.0)
+        database.writer.execute_group_commit(sent, 1.0)
     assert database.run("SELECT last_insert_rowid()").results[0].rows == [(50,)]
-    assert database.writer.counters[0] == 50
+    assert database.writer.change_counters[0] == 50
 
 
 def test_inline_read_with_few_slow_steps_leaves_the_loop(
@@ -542,7 +542,7 @@ def test_inline_read_with_few_slow_steps_leaves_the_loop(
     with monkeypatch.context() as patch:
         patch.setattr(trace, "boottime", lambda: next(clock) / 100)
         read = query(Mode.RUN, Statement("SELECT a FROM u WHERE a > 500"))
-        assert database.writer.execute(read, 60.0, budget_seconds=0.05).slow_sql
+        assert database.writer.execute(read, 60.0, budget_seconds=0.05).over_budget_sql
 
 
 def test_a_whole_file_after_a_shared_transaction_that_failed_is_handed_on(
@@ -550,25 +550,27 @@ def test_a_whole_file_after_a_shared_transaction_that_failed_is_handed_on(
 ) -> None:
     (tmp_path / "other").write_bytes(EMPTY_DATABASE)
     with pytest.raises(GroupRolledBack):
-        database.writer.execute_group([query(Mode.RUN, Statement("INSERT INTO nowhere VALUES (5)"))], 1.0)
-    database.writer.replace(open_immutable(tmp_path / "other"))
+        database.writer.execute_group_commit(
+            [query(Mode.RUN, Statement("INSERT INTO nowhere VALUES (5)"))], 1.0
+        )
+    database.writer.replace_database(open_immutable_database(tmp_path / "other"))
     assert len(database.commits) == 1
-    assert not database.writer.lost_commit
+    assert not database.writer.has_undelivered_commit
 
 
 def test_after_a_commit_that_was_not_handed_on_nothing_runs_together_or_is_replaced(tmp_path: Path) -> None:
-    def fail(_frames: int, _done: Sequence[Execution]) -> None:
+    def fail(_frames: int, _done: Sequence[ExecutionResult]) -> None:
         raise OSError("the WAL cannot be read")
 
     (tmp_path / "db").write_bytes(EMPTY_DATABASE)
-    writer = Engine.writer(str(tmp_path / "db"), fail, extensions=WRITER_EXTENSIONS)
+    writer = Engine.open_writer(str(tmp_path / "db"), fail, extensions=WRITER_EXTENSIONS)
     with pytest.raises(OSError, match="cannot be read"):
         run(writer, "CREATE TABLE t (a)")
     with pytest.raises(GroupRolledBack):
-        writer.execute_group([query(Mode.RUN, Statement("INSERT INTO t VALUES (1)"))], 1.0)
+        writer.execute_group_commit([query(Mode.RUN, Statement("INSERT INTO t VALUES (1)"))], 1.0)
     with pytest.raises(Unreachable):
-        writer.replace(open_immutable(tmp_path / "db"))
-    assert writer.lost_commit
+        writer.replace_database(open_immutable_database(tmp_path / "db"))
+    assert writer.has_undelivered_commit
     writer.close()
 
 
@@ -579,7 +581,7 @@ def test_a_query_whose_time_was_over_before_it_began_is_late_by_nothing(
     late = list[float]()
 
     def run(engine: Engine, asked: Query) -> None:
-        late.append(boottime() - engine.ends_at)
+        late.append(boottime() - engine.query_times_out_at)
         original(engine, asked)
 
     original = Engine._run
@@ -591,16 +593,16 @@ def test_a_query_whose_time_was_over_before_it_began_is_late_by_nothing(
 
 def test_a_trigger_that_is_there_or_is_not_is_no_matter_for_readers(database: Database) -> None:
     """SQLite says that these only read while they have nothing to do."""
-    reader = Engine.replica_reader(str(database.path))
-    beside = Engine.primary_reader(str(database.path))
+    reader = Engine.open_replica_reader(str(database.path))
+    beside = Engine.open_primary_reader(str(database.path))
     for sql in (
         "DROP TRIGGER IF EXISTS x",
         "/* a */ drop -- b\n trigger if exists x",
         ";DROP TRIGGER IF EXISTS x",
     ):
         assert database.run(sql).wrote
-        assert run(reader, sql).forward
-        assert run(beside, sql).forward
+        assert run(reader, sql).needs_writer
+        assert run(beside, sql).needs_writer
     reader.close()
     beside.close()
 

@@ -7,7 +7,7 @@ import pytest
 
 from raylite.actors.sqlite.authorizer import ALLOWED_PRAGMAS, PragmaUse, is_vacuum
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import NotAllowed, StatementError
 from raylite.policies.query import Mode, Query, Statement, Value
@@ -17,20 +17,20 @@ from raylite.policies.query import Mode, Query, Statement, Value
 def engine(tmp_path: Path) -> Iterator[Engine]:
     path = tmp_path / "db"
     path.write_bytes(EMPTY_DATABASE)
-    made = Engine.writer(str(path))
+    made = Engine.open_writer(str(path))
     run(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT, CHECK (id > 0))")
     yield made
     made.close()
 
 
-def execute(engine: Engine, mode: Mode, *texts: str) -> Execution:
+def execute(engine: Engine, mode: Mode, *texts: str) -> ExecutionResult:
     rows = ((),) if mode is Mode.MANY else ()
     return engine.execute(
         Query("test", mode, tuple(Statement(text, (), rows) for text in texts), "", 10.0), 10.0
     )
 
 
-def run(engine: Engine, sql: str) -> Execution:
+def run(engine: Engine, sql: str) -> ExecutionResult:
     return execute(engine, Mode.RUN, sql)
 
 
@@ -110,7 +110,7 @@ def test_a_pragma_that_is_not_listed_is_refused_by_name(engine: Engine, sql: str
 def test_every_listed_pragma_passes(engine: Engine, name: str) -> None:
     argument = (
         "=off"
-        if ALLOWED_PRAGMAS[name] is PragmaUse.SETTING
+        if ALLOWED_PRAGMAS[name] is PragmaUse.QUERY_SETTING
         else "(t)"
         if "info" in name or "list(" in name
         else ""

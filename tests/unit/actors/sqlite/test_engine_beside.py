@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import StatementError
 from raylite.policies.query import Mode, Query, Statement
@@ -24,14 +24,14 @@ def query(sql: str, mode: Mode = Mode.RUN) -> Query:
     return Query("test", mode, (Statement(sql),), "", 10.0)
 
 
-def run(engine: Engine, sql: str) -> Execution:
+def run(engine: Engine, sql: str) -> ExecutionResult:
     return engine.execute(query(sql), 10.0)
 
 
 @pytest.fixture
 def writer(tmp_path: Path) -> Iterator[Engine]:
     (tmp_path / "db").write_bytes(EMPTY_DATABASE)
-    with closing(Engine.writer(str(tmp_path / "db"))) as engine:
+    with closing(Engine.open_writer(str(tmp_path / "db"))) as engine:
         run(engine, "CREATE TABLE t (id INTEGER PRIMARY KEY)")
         yield engine
 
@@ -42,16 +42,16 @@ def reader(tmp_path: Path, writer: Engine, monkeypatch: pytest.MonkeyPatch) -> I
         connection.create_scalar_function("hidden_write", lambda: len(list(connection.execute(WRITES[0]))), 0)
 
     monkeypatch.setattr("raylite.actors.sqlite.engine.add_functions", add_functions)
-    with closing(Engine.primary_reader(str(tmp_path / "db"))) as engine:
+    with closing(Engine.open_primary_reader(str(tmp_path / "db"))) as engine:
         yield engine
 
 
 def test_reader_reports_the_writers_counters(writer: Engine, reader: Engine) -> None:
     run(writer, "INSERT INTO t VALUES (5)")
-    writer.execute_group([query("INSERT INTO t VALUES (6), (7)")], 10.0)
-    assert writer.counters == (7, 2, 3)
+    writer.execute_group_commit([query("INSERT INTO t VALUES (6), (7)")], 10.0)
+    assert writer.change_counters == (7, 2, 3)
     for recalls, expected in [(None, (7, 2, 3)), ((5, 1), (5, 1, 3)), (None, (7, 2, 3))]:
-        reader.set_counters(writer.counters)
+        reader.set_change_counters(writer.change_counters)
         assert reader.execute(replace(query(COUNTERS), recalls=recalls), 10.0).results[0].rows == [expected]
 
 
@@ -62,18 +62,18 @@ def test_counters_hide_an_open_transaction(writer: Engine, end: Mode, expected: 
         writer.execute(replace(query("INSERT INTO t VALUES (6), (7)"), transaction=b"t" * 16), 10.0).error
         is None
     )
-    assert writer.counters == (5, 1, 1)
+    assert writer.change_counters == (5, 1, 1)
     assert writer.execute(replace(query("", end), transaction=b"t" * 16, step=1), 10.0).error is None
-    assert writer.counters == expected
+    assert writer.change_counters == expected
 
 
 @pytest.mark.parametrize("mode", [Mode.RUN, Mode.BATCH, Mode.SCRIPT])
 @pytest.mark.parametrize("sql", WRITES)
 def test_write_is_forwarded_unless_access_is_read_only(reader: Engine, sql: str, mode: Mode) -> None:
     for _ in range(2):
-        assert reader.execute(query(sql, mode), 10.0) == Execution([], False, forward=True)
+        assert reader.execute(query(sql, mode), 10.0) == ExecutionResult([], False, needs_writer=True)
         rejected = reader.execute(replace(query(sql, mode), only_reads=True), 10.0)
-        assert not rejected.forward
+        assert not rejected.needs_writer
         assert isinstance(rejected.error, StatementError)
         assert "read-only access" in rejected.error.message
     assert run(reader, "SELECT count(*) FROM t").results[0].rows == [(0,)]

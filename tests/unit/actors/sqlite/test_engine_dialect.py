@@ -8,7 +8,7 @@ import pytest
 
 from raylite.actors.sqlite.d1_rules import LIMITS
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.query import Dialect, Mode, Query, Statement, StatementMeta, Value
 
@@ -21,7 +21,7 @@ DEEP = f"SELECT {'abs(' * DEPTH}1{')' * DEPTH} AS n"
 def writer(tmp_path: Path) -> Iterator[Engine]:
     path = tmp_path / "db"
     path.write_bytes(EMPTY_DATABASE)
-    made = Engine.writer(str(path))
+    made = Engine.open_writer(str(path))
     run(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)")
     yield made
     made.close()
@@ -29,22 +29,22 @@ def writer(tmp_path: Path) -> Iterator[Engine]:
 
 @pytest.fixture
 def reader(writer: Engine, tmp_path: Path) -> Iterator[Engine]:
-    made = Engine.replica_reader(str(tmp_path / "db"))
+    made = Engine.open_replica_reader(str(tmp_path / "db"))
     yield made
     made.close()
 
 
-def run(engine: Engine, sql: str, *params: Value) -> Execution:
+def run(engine: Engine, sql: str, *params: Value) -> ExecutionResult:
     return engine.execute(Query("test", Mode.RUN, (Statement(sql, params),), "", 10.0), 10.0)
 
 
-def d1(engine: Engine, *texts: str, params: tuple[Value, ...] = ()) -> Execution:
+def d1(engine: Engine, *texts: str, params: tuple[Value, ...] = ()) -> ExecutionResult:
     mode = Mode.RUN if len(texts) == 1 else Mode.BATCH
     statements = tuple(Statement(text, params) for text in texts)
     return engine.execute(Query("test", mode, statements, "", 10.0, dialect=Dialect.D1), 10.0)
 
 
-def metas(execution: Execution) -> list[StatementMeta]:
+def metas(execution: ExecutionResult) -> list[StatementMeta]:
     assert execution.error is None
     return [one.meta for one in execution.results]
 
@@ -62,7 +62,7 @@ def test_d1s_rules_hold_for_its_queries_and_for_no_other(writer: Engine, reader:
         for _ in range(3):
             assert run(engine, sql).error is None
             found = d1(engine, sql)
-            assert found.error is not None or found.forward
+            assert found.error is not None or found.needs_writer
 
 
 def test_a_text_that_is_kept_compiled_is_judged_again(writer: Engine) -> None:

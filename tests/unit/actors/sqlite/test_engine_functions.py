@@ -15,7 +15,7 @@ import pytest
 
 from raylite.actors.sqlite.apsw_types import Cursor, typed_connection
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import ConstraintError, StatementError
@@ -30,12 +30,12 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def engine(path: Path) -> Iterator[Engine]:
-    made = Engine.writer(str(path))
+    made = Engine.open_writer(str(path))
     yield made
     made.close()
 
 
-def run(engine: Engine, *texts: str, dialect: Dialect = Dialect.RAYLITE) -> Execution:
+def run(engine: Engine, *texts: str, dialect: Dialect = Dialect.RAYLITE) -> ExecutionResult:
     mode = Mode.RUN if len(texts) == 1 else Mode.BATCH
     return engine.execute(Query("", mode, tuple(map(Statement, texts)), "", 5.0, dialect=dialect), 5.0)
 
@@ -44,14 +44,14 @@ def test_every_connection_has_them_and_no_text_runs_twice(engine: Engine, path: 
     done = run(engine, "CREATE TABLE t (id)", "INSERT INTO t VALUES (uuid4())", "SELECT length(id) FROM t")
     assert done.error is None
     assert done.results[-1].rows == [(36,)]
-    reader = Engine.replica_reader(str(path))
+    reader = Engine.open_replica_reader(str(path))
     done = run(reader, "SELECT django_date_extract('year', '2026-12-24'), stddev_pop(NULL) FROM t")
-    assert (done.error, done.forward) == (None, False)
+    assert (done.error, done.needs_writer) == (None, False)
     assert done.results[0].rows == [(2026, None)]
     reader.close()
-    guest = Engine.in_process_reader(str(path))
+    guest = Engine.open_in_process_reader(str(path))
     assert run(guest, "SELECT id FROM t").error is None
-    assert run(guest, "SELECT md5(id) FROM t").forward, "so that its replica is asked"
+    assert run(guest, "SELECT md5(id) FROM t").needs_writer, "so that its replica is asked"
     guest.close()
 
 
@@ -82,7 +82,7 @@ def test_indexes_and_checks_may_call_them(engine: Engine, path: Path) -> None:
         "CREATE INDEX i ON t (md5(a || ''))",
     )
     engine.close()
-    another = Engine.writer(str(path))
+    another = Engine.open_writer(str(path))
     script = Query("", Mode.SCRIPT, (Statement("INSERT INTO t VALUES (36)"),), "", 5.0)
     assert another.execute(script, 5.0).error is None
     assert run(another, "INSERT INTO t VALUES (36)", dialect=Dialect.D1).error is None

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, LimitExceeded, NotAllowed, ParameterError
@@ -21,14 +21,16 @@ INSERT = "INSERT INTO t (id, name) VALUES (?, ?)"
 def engine(tmp_path: Path) -> Iterator[Engine]:
     (tmp_path / "db").write_bytes(EMPTY_DATABASE)
     commits = list[int]()
-    made = Engine.writer(str(tmp_path / "db"), lambda frames, _: commits.append(frames))
+    made = Engine.open_writer(str(tmp_path / "db"), lambda frames, _: commits.append(frames))
     execute(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE)", [()])
     execute(made, "CREATE TABLE log (name TEXT)", [()])
     yield made
     made.close()
 
 
-def execute(engine: Engine, sql: str, rows: Sequence[tuple[Value, ...]], seconds: float = 10.0) -> Execution:
+def execute(
+    engine: Engine, sql: str, rows: Sequence[tuple[Value, ...]], seconds: float = 10.0
+) -> ExecutionResult:
     return engine.execute(Query("test", Mode.MANY, (Statement(sql, (), tuple(rows)),), "", seconds), seconds)
 
 
@@ -125,8 +127,8 @@ def test_a_foreign_key_that_fails_at_the_end_names_no_row(engine: Engine) -> Non
 
 
 def test_a_replica_hands_it_on(engine: Engine, tmp_path: Path) -> None:
-    reader = Engine.replica_reader(str(tmp_path / "db"))
-    assert execute(reader, INSERT, [(1, "ada")]).forward
+    reader = Engine.open_replica_reader(str(tmp_path / "db"))
+    assert execute(reader, INSERT, [(1, "ada")]).needs_writer
     reader.close()
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.unit.actors.sqlite.test_engine import Database, batch, run
 
-from raylite.actors.features.files.load import open_immutable
+from raylite.actors.features.files.load import open_immutable_database
 from raylite.actors.sqlite.engine import Engine
 from raylite.policies.errors import Corrupt, Error, StatementError
 
@@ -32,12 +32,12 @@ def past(database: Database, tmp_path: Path) -> Path:
 
 
 def test_a_past_file_is_read_and_nothing_beside_it_is_made(past: Path) -> None:
-    with closing(Engine.past_state_reader(past)) as engine:
+    with closing(Engine.open_immutable_reader(past)) as engine:
         assert run(engine, "SELECT n FROM t").results[0].rows == [(1,)]
-        assert run(engine, "INSERT INTO t VALUES (2)").forward
+        assert run(engine, "INSERT INTO t VALUES (2)").needs_writer
         missing = run(engine, "SELECT * FROM missing")
         assert isinstance(missing.error, StatementError)
-        assert not missing.forward
+        assert not missing.needs_writer
     assert not [one for one in past.parent.iterdir() if one.name.startswith(past.name + "-")]
 
 
@@ -47,9 +47,9 @@ def test_a_replacement_is_one_commit_and_statements_that_were_compiled_before_se
     batch(database.writer, "DROP TABLE t", "CREATE TABLE t (other TEXT, n TEXT)", "CREATE TABLE more (a)")
     assert database.values("SELECT * FROM t") == []
     database.commits.clear()
-    source = open_immutable(past)
+    source = open_immutable_database(past)
     past.unlink()  # the cache may need the room while this waits for its turn
-    database.writer.replace(source)
+    database.writer.replace_database(source)
     assert len(database.commits) == 1
     assert database.values("SELECT * FROM t") == [(1,)]
     assert isinstance(database.run("SELECT * FROM more").error, StatementError)
@@ -69,7 +69,7 @@ def test_a_replacement_that_fails_changes_nothing(database: Database, past: Path
     database.run("INSERT INTO t VALUES (3)")
     database.commits.clear()
     with pytest.raises(Corrupt if damage == "no database" else Error):
-        database.writer.replace(open_immutable(past))
+        database.writer.replace_database(open_immutable_database(past))
     assert database.commits == []
     assert database.values("SELECT n FROM t") == [(1,), (3,)]
     assert database.run("INSERT INTO t VALUES (4)").error is None

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import LimitExceeded, NotAllowed, ParameterError
 from raylite.policies.query import Mode, Query, Statement, Value
@@ -20,20 +20,20 @@ Pair = tuple[Engine, Engine]
 def pair(tmp_path: Path) -> Iterator[Pair]:
     path = tmp_path / "db"
     path.write_bytes(EMPTY_DATABASE)
-    writer = Engine.writer(str(path))
+    writer = Engine.open_writer(str(path))
     run(writer, "CREATE TABLE t (a)")
-    reader = Engine.replica_reader(str(path))
+    reader = Engine.open_replica_reader(str(path))
     yield writer, reader
     reader.close()
     assert writer.integrity_check() == []
     writer.close()
 
 
-def run(engine: Engine, sql: str, *params: Value, seconds: float = 10.0) -> Execution:
+def run(engine: Engine, sql: str, *params: Value, seconds: float = 10.0) -> ExecutionResult:
     return engine.execute(Query("test", Mode.RUN, (Statement(sql, params),), "", seconds), seconds)
 
 
-def many(engine: Engine, mode: Mode, *texts: str) -> Execution:
+def many(engine: Engine, mode: Mode, *texts: str) -> ExecutionResult:
     rows = ((),) if mode is Mode.MANY else ()
     return engine.execute(
         Query("test", mode, tuple(Statement(text, (), rows) for text in texts), "", 10.0), 10.0
@@ -47,7 +47,7 @@ def test_a_reader_sees_each_commit_and_the_size_after_it(pair: Pair) -> None:
         done = run(reader, "SELECT count(*) FROM t")
         assert done.results[0].rows == [(number + 1,)]
         assert done.results[0].meta.size_after == writer.page_count * 4096
-        assert (done.wrote, done.forward, done.error) == (False, False, None)
+        assert (done.wrote, done.needs_writer, done.error) == (False, False, None)
 
 
 def test_a_pragma_answers_from_the_newest_schema(pair: Pair) -> None:
@@ -75,7 +75,7 @@ def test_what_is_not_read_only_or_does_not_compile_is_the_primarys_to_judge(
 ) -> None:
     for _ in range(2):
         done = many(pair[1], mode, sql)
-        assert (done.results, done.error, done.forward) == ([], None, True)
+        assert (done.results, done.error, done.needs_writer) == ([], None, True)
     assert run(pair[0], "SELECT count(*) FROM t").results[0].rows == [(0,)]
 
 
@@ -84,7 +84,7 @@ def test_a_batch_or_script_is_forwarded_as_a_whole(pair: Pair) -> None:
         many(pair[1], Mode.BATCH, "SELECT 1", "INSERT INTO t VALUES (1)"),
         many(pair[1], Mode.SCRIPT, "SELECT 1; INSERT INTO t VALUES (1)"),
     ):
-        assert (done.results, done.error, done.forward) == ([], None, True)
+        assert (done.results, done.error, done.needs_writer) == ([], None, True)
 
 
 def test_a_batch_of_reads_is_one_snapshot_and_a_script_is_not(pair: Pair) -> None:
@@ -128,7 +128,7 @@ def test_a_table_dropped_since_the_statement_was_compiled_is_the_primarys_to_jud
     writer, reader = pair
     assert run(reader, "SELECT * FROM t").error is None
     run(writer, "DROP TABLE t")
-    assert run(reader, "SELECT * FROM t").forward
+    assert run(reader, "SELECT * FROM t").needs_writer
 
 
 def test_what_earlier_writes_did_only_the_primary_can_tell(pair: Pair) -> None:
@@ -140,10 +140,10 @@ def test_what_earlier_writes_did_only_the_primary_can_tell(pair: Pair) -> None:
         "SELECT datetime(0, 'localtime')",
     ):
         for _ in range(2):
-            assert run(reader, sql).forward
-        assert not run(writer, sql).forward
+            assert run(reader, sql).needs_writer
+        assert not run(writer, sql).needs_writer
     for zone, is_theirs in (("localtime", True), ("auto", False), ("auto", False), ("utc", True)):
-        assert run(reader, "SELECT datetime(0, ?)", zone).forward == is_theirs
+        assert run(reader, "SELECT datetime(0, ?)", zone).needs_writer == is_theirs
 
 
 def test_settings_do_not_leak_on_a_reader(pair: Pair) -> None:
@@ -155,10 +155,10 @@ def test_settings_do_not_leak_on_a_reader(pair: Pair) -> None:
 def test_a_readers_close_leaves_the_wal_alone(tmp_path: Path) -> None:
     path = tmp_path / "db"
     path.write_bytes(EMPTY_DATABASE)
-    writer = Engine.writer(str(path))
+    writer = Engine.open_writer(str(path))
     run(writer, "CREATE TABLE t (a)")
     for _ in range(3):
-        reader = Engine.replica_reader(str(path))
+        reader = Engine.open_replica_reader(str(path))
         assert run(reader, "SELECT * FROM t").error is None
         reader.close()
         run(writer, "INSERT INTO t VALUES (1)")

@@ -15,7 +15,7 @@ import apsw
 import pytest
 
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -45,7 +45,7 @@ def engine(tmp_path: Path, config: Config) -> Iterator[Engine]:
     path = tmp_path / "db"
     path.write_bytes(EMPTY_DATABASE)
     commits: list[int] = []
-    made = Engine.writer(str(path), lambda frames, _: commits.append(frames), config)
+    made = Engine.open_writer(str(path), lambda frames, _: commits.append(frames), config)
     run(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL, body BLOB, CHECK (id > 0))")
     run(made, "INSERT INTO t VALUES (1, 'a', NULL)")
     commits.clear()
@@ -56,14 +56,14 @@ def engine(tmp_path: Path, config: Config) -> Iterator[Engine]:
     made.close()
 
 
-def run(engine: Engine, sql: str, *params: Value, seconds: float = 10.0) -> Execution:
+def run(engine: Engine, sql: str, *params: Value, seconds: float = 10.0) -> ExecutionResult:
     return engine.execute(Query("test", Mode.RUN, (Statement(sql, params),), "", seconds), seconds)
 
 
 def error(engine: Engine, sql: str, *params: Value) -> Error:
     done = run(engine, sql, *params)
     assert done.results == []
-    assert not done.forward
+    assert not done.needs_writer
     assert done.error is not None
     return done.error
 
@@ -112,7 +112,7 @@ def test_a_constraint_names_itself_and_its_code(engine: Engine, sql: str, code: 
 
 def test_foreign_keys_are_on(tmp_path: Path) -> None:
     (tmp_path / "db").write_bytes(EMPTY_DATABASE)
-    engine = Engine.writer(str(tmp_path / "db"))
+    engine = Engine.open_writer(str(tmp_path / "db"))
     run(engine, "CREATE TABLE p (id INTEGER PRIMARY KEY)")
     run(engine, "CREATE TABLE c (p REFERENCES p (id))")
     refused = error(engine, "INSERT INTO c VALUES (1)")
@@ -292,7 +292,7 @@ def test_a_commit_that_is_handed_on_has_no_time_that_could_be_over(tmp_path: Pat
     path = tmp_path / "db"
     path.write_bytes(EMPTY_DATABASE)
     ends: list[float] = []
-    writer = Engine.writer(str(path), lambda _frames, _execution: ends.append(writer.ends_at))
+    writer = Engine.open_writer(str(path), lambda _frames, _execution: ends.append(writer.query_times_out_at))
     script = Query("test", Mode.SCRIPT, (Statement("CREATE TABLE t (a); INSERT INTO t VALUES (1)"),), "", 9.0)
     assert writer.execute(script, 9.0).error is None
     run(writer, "INSERT INTO t VALUES (2)")
@@ -304,11 +304,11 @@ def test_a_file_that_the_disk_does_not_give_back_is_damaged(tmp_path: Path) -> N
     """It was taken for a full disk, so the copy was never made anew."""
     path = tmp_path / "db"
     path.write_bytes(EMPTY_DATABASE)
-    engine = Engine.writer(str(path), lambda _frames, _execution: None)
+    engine = Engine.open_writer(str(path), lambda _frames, _execution: None)
     run(engine, "CREATE TABLE t (a)")
     run(engine, "INSERT INTO t VALUES (zeroblob(100000))")
     engine.close()
-    engine = Engine.replica_reader(str(path))
+    engine = Engine.open_replica_reader(str(path))
     folder = os.open(tmp_path, os.O_RDONLY)
     for name in os.listdir("/proc/self/fd"):
         if os.path.realpath(f"/proc/self/fd/{name}") in (str(path), f"{path}-wal"):
@@ -350,7 +350,7 @@ def test_one_value_in_many_columns_takes_no_more_memory_than_many_values(
 
 def test_a_wide_row_may_have_a_large_value(tmp_path: Path) -> None:
     (tmp_path / "db").write_bytes(EMPTY_DATABASE)
-    engine = Engine.writer(str(tmp_path / "db"), lambda _frames, _execution: None)
+    engine = Engine.open_writer(str(tmp_path / "db"), lambda _frames, _execution: None)
     run(engine, f"CREATE TABLE wide ({', '.join(f'c{number}' for number in range(100))})")
     for _ in range(2):
         made = run(engine, "INSERT INTO wide (c7) VALUES (zeroblob(20000000)) RETURNING *")
@@ -361,7 +361,7 @@ def test_a_wide_row_may_have_a_large_value(tmp_path: Path) -> None:
 
 def test_names_of_columns_count_as_what_they_take(tmp_path: Path) -> None:
     (tmp_path / "db").write_bytes(EMPTY_DATABASE)
-    engine = Engine.writer(str(tmp_path / "db"), None, Config(result_bytes=1 << 20))
+    engine = Engine.open_writer(str(tmp_path / "db"), None, Config(result_bytes=1 << 20))
     columns = ", ".join(f"c{number:0>500}" for number in range(200))
     run(engine, f"CREATE TABLE wide ({columns})")
     many = Query("test", Mode.BATCH, (Statement("SELECT * FROM wide"),) * 30, "", 9.0)
@@ -375,7 +375,7 @@ def test_a_database_cannot_take_more_of_a_disk_than_its_bound(
     monkeypatch.setattr(limits, "DATABASE_BYTES", 64 << 10)
     path = tmp_path / "db"
     path.write_bytes(EMPTY_DATABASE)
-    engine = Engine.writer(str(path), lambda _frames, _execution: None)
+    engine = Engine.open_writer(str(path), lambda _frames, _execution: None)
     run(engine, "CREATE TABLE t (a)")
     assert isinstance(error(engine, "INSERT INTO t VALUES (zeroblob(100000))"), StorageFull)
     assert run(engine, "INSERT INTO t VALUES (1)").error is None

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution, GroupRolledBack
+from raylite.actors.sqlite.execution import ExecutionResult, GroupRolledBack
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -79,7 +79,7 @@ QUERIES = st.builds(
 class Forgetful(QueryTracer):
     """Judges every statement as if it were the first."""
 
-    def repeat(self, cursor: object, statement: Statement) -> bool:
+    def run_cached_statement(self, cursor: object, statement: Statement) -> bool:
         return False
 
 
@@ -90,14 +90,14 @@ class Database:
         path = folder / "db"
         path.write_bytes(EMPTY_DATABASE)
         self.commits = 0
-        self.writer = Engine.writer(str(path), self._committed, config)
+        self.writer = Engine.open_writer(str(path), self._committed, config)
         self.ask(query((TABLE, ())))
-        self.reader = Engine.replica_reader(str(path))
+        self.reader = Engine.open_replica_reader(str(path))
 
-    def _committed(self, _: int, done: Sequence[Execution]) -> None:
+    def _committed(self, _: int, done: Sequence[ExecutionResult]) -> None:
         self.commits += 1
 
-    def ask(self, one: Query) -> Execution:
+    def ask(self, one: Query) -> ExecutionResult:
         return self.writer.execute(one, SECONDS)
 
     def close(self) -> None:
@@ -114,7 +114,7 @@ def made(tracer: type[QueryTracer]) -> Generator[Database]:
         database.close()
 
 
-def told(execution: Execution) -> object:
+def told(execution: ExecutionResult) -> object:
     """All that a caller hears, but for what chance and the time decide."""
     assert all(len(row) == len(one.columns) for one in execution.results for row in one.rows)
     results = [
@@ -125,7 +125,7 @@ def told(execution: Execution) -> object:
     return (
         results,
         execution.wrote and error is None,
-        execution.forward,
+        execution.needs_writer,
         (type(error), str(error).split("/")[0]),
     )
 
@@ -161,7 +161,7 @@ def test_it_runs_together_with_others_too() -> None:
     with made(QueryTracer) as knows, made(Forgetful) as forgets:
         for _ in range(3):
             together = [insert, query(("SELECT * FROM t", ())), insert]
-            here, there = (each.writer.execute_group(together, SECONDS) for each in (knows, forgets))
+            here, there = (each.writer.execute_group_commit(together, SECONDS) for each in (knows, forgets))
             assert [told(one) for one in here] == [told(one) for one in there]
 
 
@@ -188,7 +188,7 @@ def test_its_bounds_hold(tmp_path: Path) -> None:
     assert isinstance(execution.error, LimitExceeded)
     assert database.ask(query((counted, (7,)))).results[0].rows == [(7,)]
     with suppress(GroupRolledBack):
-        database.writer.execute_group([query((counted, (10**9,)))], 0.05)
+        database.writer.execute_group_commit([query((counted, (10**9,)))], 0.05)
         pytest.fail("it takes too long for the others")
     database.close()
 
@@ -197,7 +197,10 @@ def test_a_read_that_is_known_gives_way_when_it_takes_long(tmp_path: Path) -> No
     database = Database(tmp_path)
     read = query(("SELECT count(*) FROM t", ()))
     assert database.ask(read).error is None
-    assert database.writer.execute(read, SECONDS, budget_seconds=-1.0).slow_sql == "SELECT count(*) FROM t"
+    assert (
+        database.writer.execute(read, SECONDS, budget_seconds=-1.0).over_budget_sql
+        == "SELECT count(*) FROM t"
+    )
     database.close()
 
 

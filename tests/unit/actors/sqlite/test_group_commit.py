@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Execution, GroupRolledBack
+from raylite.actors.sqlite.execution import ExecutionResult, GroupRolledBack
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import Error
 from raylite.policies.query import Dialect, Mode, Query, Statement, Value
@@ -29,14 +29,14 @@ class Database:
     def __init__(self, folder: Path) -> None:
         path = folder / "db"
         path.write_bytes(EMPTY_DATABASE)
-        self.commits: list[Sequence[Execution]] = []
-        self.engine = Engine.writer(str(path), lambda _, done: self.commits.append(done))
+        self.commits: list[Sequence[ExecutionResult]] = []
+        self.engine = Engine.open_writer(str(path), lambda _, done: self.commits.append(done))
         self.run("CREATE TABLE t (id INTEGER PRIMARY KEY, a UNIQUE)")
         self.run("CREATE TABLE child (t REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
         self.run(INSERT, 1)
         self.commits.clear()
 
-    def run(self, sql: str, *params: Value) -> Execution:
+    def run(self, sql: str, *params: Value) -> ExecutionResult:
         return self.engine.execute(ask((sql, params)), SECONDS)
 
     def rows(self) -> list[tuple[Value, ...]]:
@@ -50,7 +50,7 @@ def database(tmp_path: Path) -> Iterator[Database]:
     made.engine.close()
 
 
-def plain(execution: Execution) -> Execution:
+def plain(execution: ExecutionResult) -> ExecutionResult:
     """Without what the time decides."""
     results = [
         msgspec.structs.replace(one, meta=msgspec.structs.replace(one.meta, duration_ms=0.0))
@@ -77,7 +77,7 @@ QUERIES = [
 @pytest.mark.parametrize("dialect", Dialect)
 def test_each_query_has_what_it_has_by_itself(dialect: Dialect, database: Database, tmp_path: Path) -> None:
     queries = [msgspec.structs.replace(one, dialect=dialect) for one in QUERIES]
-    together = database.engine.execute_group(queries, SECONDS)
+    together = database.engine.execute_group_commit(queries, SECONDS)
     assert database.commits == [together]
     (tmp_path / "other").mkdir()
     other = Database(tmp_path / "other")
@@ -87,7 +87,7 @@ def test_each_query_has_what_it_has_by_itself(dialect: Dialect, database: Databa
 
 
 def test_reads_alone_make_no_commit(database: Database) -> None:
-    found = database.engine.execute_group([ask(("SELECT a FROM t", ()))] * 2, SECONDS)
+    found = database.engine.execute_group_commit([ask(("SELECT a FROM t", ()))] * 2, SECONDS)
     assert [one.results[0].rows for one in found] == [[(1,)], [(1,)]]
     assert not any(one.wrote for one in found)
     assert database.commits == []
@@ -116,10 +116,10 @@ def test_after_an_error_nothing_has_happened_and_its_cause_is_named(
     wrong = ask((sql, ()))
     later = ask(("INSERT INTO t (id, a) VALUES (70, 70)", ()))  # puts the missing parent right
     with pytest.raises(GroupRolledBack) as apart:
-        database.engine.execute_group([ask((INSERT, (2,))), wrong, later], seconds)
-    assert apart.value.query is wrong
+        database.engine.execute_group_commit([ask((INSERT, (2,))), wrong, later], seconds)
+    assert apart.value.failed_query is wrong
     assert database.commits == []
     assert database.rows() == [(1,)]
     assert isinstance(database.engine.execute(wrong, seconds).error, Error)
-    assert database.engine.execute_group([ask((INSERT, (2,))), later], SECONDS)
+    assert database.engine.execute_group_commit([ask((INSERT, (2,))), later], SECONDS)
     assert (70,) in database.rows()

@@ -22,7 +22,7 @@ def engine(tmp_path):
     path = str(tmp_path / "db")
     with closing(apsw.Connection(path)) as connection:
         list(connection.execute(f"PRAGMA journal_mode=WAL; {SCHEMA}"))
-    with closing(Engine.writer(path)) as writer:
+    with closing(Engine.open_writer(path)) as writer:
         yield writer
 
 

@@ -31,8 +31,8 @@ def _journal(directory: DataDirectory, number: int, system_id: str) -> None:
 
 
 def test_a_directory_founds_a_system_once(tmp_path: Path) -> None:
-    first = _directory(tmp_path).ensure_record()
-    assert _directory(tmp_path).ensure_record() == first
+    first = _directory(tmp_path).ensure_system_record()
+    assert _directory(tmp_path).ensure_system_record() == first
     assert len({first.system_id, first.registry_id, first.secret[:32]}) == 3
 
 
@@ -45,16 +45,16 @@ def test_other_users_of_the_machine_see_nothing_of_it(tmp_path: Path) -> None:
 
 def test_a_copy_on_any_node_starts_the_same_system(tmp_path: Path) -> None:
     first, node, head = (_directory(tmp_path / name) for name in ("first", "node", "head"))
-    record = first.ensure_record()
+    record = first.ensure_system_record()
     node.store_metadata(record, MEMBERS, 7)
-    assert head.ensure_record([node.read_contents()]) == record
+    assert head.ensure_system_record([node.read_contents()]) == record
     assert head.registry_members() == MEMBERS
-    assert head.read_contents().next_follower == 7
+    assert head.read_contents().next_follower_number == 7
 
 
 def test_members_are_written_once_and_others_are_refused(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
-    record = directory.ensure_record()
+    record = directory.ensure_system_record()
     directory.store_metadata(record, MEMBERS, 5)
     directory.store_metadata(record, MEMBERS, 5)
     with pytest.raises(Corrupt, match="first start was interrupted"):
@@ -64,10 +64,10 @@ def test_members_are_written_once_and_others_are_refused(tmp_path: Path) -> None
 
 def test_cold_storage_in_the_directory_goes_where_that_goes(tmp_path: Path) -> None:
     first = _directory(tmp_path / "first")
-    assert first.cold() == ""
-    first.set_cold_address(str(tmp_path / "first" / "cold"))
+    assert first.read_cold_storage_address() == ""
+    first.set_cold_storage_address(str(tmp_path / "first" / "cold"))
     copy = DataDirectory(shutil.copytree(tmp_path / "first", tmp_path / "copy"))
-    assert [one.cold() for one in (first, copy)] == [
+    assert [one.read_cold_storage_address() for one in (first, copy)] == [
         str(tmp_path / name / "cold") for name in ("first", "copy")
     ]
 
@@ -75,15 +75,15 @@ def test_cold_storage_in_the_directory_goes_where_that_goes(tmp_path: Path) -> N
 @pytest.mark.parametrize("place", ["/mnt/cold", "s3://bucket/a", "off"])
 def test_cold_storage_elsewhere_stays_there(tmp_path: Path, place: str) -> None:
     directory = _directory(tmp_path)
-    directory.set_cold_address(place)
-    assert directory.cold() == place
+    directory.set_cold_storage_address(place)
+    assert directory.read_cold_storage_address() == place
 
 
 def test_the_retention_stays_until_another_is_given(tmp_path: Path) -> None:
     directory = DataDirectory(tmp_path / "system")
-    directory.ensure_record()
+    directory.ensure_system_record()
     day = 24 * 3600.0
-    assert [directory.update_retention(given) for given in (0, 90 * day, 0, 7 * day, 0)] == [
+    assert [directory.update_retention_seconds(given) for given in (0, 90 * day, 0, 7 * day, 0)] == [
         30 * day, 90 * day, 90 * day, 7 * day, 7 * day,
     ]  # fmt: skip
     assert checked_retention(7) == 7 * day
@@ -94,28 +94,28 @@ def test_the_retention_stays_until_another_is_given(tmp_path: Path) -> None:
 
 def test_numbers_of_followers_only_rise(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
-    record = directory.ensure_record()
+    record = directory.ensure_system_record()
     directory.store_metadata(record, None, 7)
     directory.store_metadata(record, None, 5)
-    assert directory.read_contents().next_follower == 7
+    assert directory.read_contents().next_follower_number == 7
 
 
 def test_journals_are_told_with_their_owner_and_one_that_was_never_opened_is_none(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
-    record = directory.ensure_record()
+    record = directory.ensure_system_record()
     _journal(directory, 3, record.system_id)
     (directory.path / "followers" / "4").mkdir()
     (directory.path / "followers" / "notes").mkdir()
     (found,) = directory.read_contents().journals
-    assert (found.number, found.system_id) == (3, record.system_id)
+    assert (found.follower_number, found.system_id) == (3, record.system_id)
 
 
 def test_another_systems_copy_is_refused(tmp_path: Path) -> None:
     ours, theirs = _directory(tmp_path / "ours"), _directory(tmp_path / "theirs")
-    record = theirs.ensure_record()
-    ours.ensure_record()
+    record = theirs.ensure_system_record()
+    ours.ensure_system_record()
     with pytest.raises(ForeignDirectory, match=record.system_id):
-        ours.ensure_record([theirs.read_contents()])
+        ours.ensure_system_record([theirs.read_contents()])
     with pytest.raises(ForeignDirectory):
         ours.store_metadata(record, None, 0)
 
@@ -124,7 +124,7 @@ def test_nothing_is_founded_over_journals_whose_record_is_lost(tmp_path: Path) -
     node, new = _directory(tmp_path / "node"), _directory(tmp_path / "new")
     _journal(node, 2, "a system that was")
     with pytest.raises(ForeignDirectory, match="a system that was"):
-        new.ensure_record([node.read_contents()])
+        new.ensure_system_record([node.read_contents()])
     assert new.read_contents() == DirectoryContents()
 
 
@@ -159,7 +159,7 @@ def test_a_node_may_have_its_files_elsewhere_but_virtual_regions_do_not(
 
 def test_a_copied_system_does_not_write_among_the_objects_of_the_original(tmp_path: Path) -> None:
     cold, original = str(tmp_path / "cold"), _directory(tmp_path / "original")
-    record = original.ensure_record()
+    record = original.ensure_system_record()
     assert claim_cold_storage(original, record, cold) == cold
     shutil.copytree(original.path, tmp_path / "copy")
     copy = DataDirectory(tmp_path / "copy")

@@ -39,11 +39,11 @@ def test_names_change_and_go(tmp_path: Path) -> None:
     for name in ("two", "one"):
         files.close(files.open(deep / name, create=True))
     files.sync_directory(deep)
-    assert files.names(deep) == ["one", "two"]
+    assert files.list_directory(deep) == ["one", "two"]
     files.rename(deep / "one", deep / "two")
-    assert files.names(deep) == ["two"]
+    assert files.list_directory(deep) == ["two"]
     files.unlink(deep / "two")
-    assert files.names(deep) == []
+    assert files.list_directory(deep) == []
     with pytest.raises(FileNotFoundError):
         files.open(deep / "two")
 

@@ -17,18 +17,22 @@ from tests.unit.replica_world import DATABASE, Entry, Primary
 
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileRecord, encode_keys_file
-from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
+from raylite.actors.storage.directory import (
+    DatabaseDirectory,
+    DatabaseFileMetadata,
+    encode_idempotency_keys_file,
+)
+from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[DatabaseDirectory]:
-    made = DatabaseDirectory.claim(tmp_path / "replica", 0)
+    made = DatabaseDirectory.create_and_lock(tmp_path / "replica", 0)
     yield made
-    made.release()
+    made.unlock()
 
 
 @pytest.fixture
@@ -46,64 +50,64 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
     made.close()
 
 
-def replay(generation: DatabaseGeneration, entries: list[Entry], position: Bookmark) -> None:
+def replay(generation: DatabaseFileGeneration, entries: list[Entry], position: Bookmark) -> None:
     with DatabaseFileReplay(generation, position) as running:
         for entry in entries:
             for one in entry.encoded:
-                running.write(one)
+                running.apply_chunk(one)
 
 
-def replayed(directory: DatabaseDirectory, primary: Primary) -> DatabaseGeneration:
-    generation = DatabaseGeneration.begin(directory, DATABASE)
+def replayed(directory: DatabaseDirectory, primary: Primary) -> DatabaseFileGeneration:
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
     replay(generation, primary.entries, primary.tail)
     return generation
 
 
 def test_a_directory_has_one_owner_and_keeps_its_id(tmp_path: Path) -> None:
-    first = DatabaseDirectory.claim(tmp_path / "a", 0)
+    first = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
     with pytest.raises(Unreachable):
-        DatabaseDirectory.claim(tmp_path / "a", 0)
-    first.release()
-    second = DatabaseDirectory.claim(tmp_path / "a", 0)
-    other = DatabaseDirectory.claim(tmp_path / "b", 0)
+        DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
+    first.unlock()
+    second = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
+    other = DatabaseDirectory.create_and_lock(tmp_path / "b", 0)
     assert second.id == first.id
     assert other.id != first.id
     assert len(first.id) == 32
-    second.release()
-    other.release()
+    second.unlock()
+    other.unlock()
 
 
 def test_an_id_that_was_half_written_is_made_anew(tmp_path: Path) -> None:
-    first = DatabaseDirectory.claim(tmp_path / "a", 0)
-    first.release()
+    first = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
+    first.unlock()
     (tmp_path / "a" / "lock").write_text(first.id[:20])
-    second = DatabaseDirectory.claim(tmp_path / "a", 0)
+    second = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
     assert len(second.id) == 32
     assert second.id != first.id
-    second.release()
+    second.unlock()
 
 
 def test_who_does_not_get_a_directory_takes_a_fresh_one_that_is_removed_later(tmp_path: Path) -> None:
-    first = DatabaseDirectory.claim(tmp_path / "a", 0)
+    first = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
     second = DatabaseDirectory.lock_or_create_substitute(tmp_path / "a", 0)
     assert second.path.parent == tmp_path
     assert second.path != first.path
     assert second.id != first.id
-    first.release()
+    first.unlock()
     third = DatabaseDirectory.lock_or_create_substitute(tmp_path / "a", 0)
     assert third.path == first.path
     assert second.path.exists(), "it is in use"
-    third.release()
-    second.release()
-    DatabaseDirectory.lock_or_create_substitute(tmp_path / "a", 0).release()
+    third.unlock()
+    second.unlock()
+    DatabaseDirectory.lock_or_create_substitute(tmp_path / "a", 0).unlock()
     assert not second.path.exists()
 
 
 def test_a_first_generation_is_the_empty_image_at_the_origin(directory: DatabaseDirectory) -> None:
-    generation = DatabaseGeneration.begin(directory, DATABASE)
-    assert generation.database.read_bytes() == EMPTY_DATABASE
-    assert generation.applied == origin(DATABASE)
-    assert generation.goal is None
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    assert generation.database_path.read_bytes() == EMPTY_DATABASE
+    assert generation.applied_position == initial_bookmark(DATABASE)
+    assert generation.replay_target_position is None
     assert generation.reset_reason == ""
 
 
@@ -111,47 +115,57 @@ def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
     directory: DatabaseDirectory, primary: Primary
 ) -> None:
     first = replayed(directory, primary)
-    assert first.database.read_bytes() == primary.path.read_bytes()
+    assert first.database_path.read_bytes() == primary.path.read_bytes()
     for suffix in ("-wal", "-shm"):
-        first.database.with_name(f"database{suffix}").write_bytes(b"left over")
-    second = DatabaseGeneration.begin(directory, DATABASE)
+        first.database_path.with_name(f"database{suffix}").write_bytes(b"left over")
+    second = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
     assert second.reset_reason == ""
-    assert second.applied == primary.tail
-    assert second.path != first.path
-    assert not first.path.exists()
-    assert os.listdir(second.path) == ["database"]
-    assert second.database.read_bytes() == primary.path.read_bytes()
+    assert second.applied_position == primary.tail
+    assert second.folder_path != first.folder_path
+    assert not first.folder_path.exists()
+    assert os.listdir(second.folder_path) == ["database"]
+    assert second.database_path.read_bytes() == primary.path.read_bytes()
 
 
 def test_a_folder_is_never_used_twice(directory: DatabaseDirectory) -> None:
-    names = [DatabaseGeneration.begin(directory, DATABASE).path.name for _ in range(3)]
+    names = [
+        DatabaseFileGeneration.create_from_previous(directory, DATABASE).folder_path.name for _ in range(3)
+    ]
     names += [
-        DatabaseGeneration.create_empty(directory, DATABASE, "for a reason").path.name for _ in range(3)
+        DatabaseFileGeneration.create_empty(directory, DATABASE, "for a reason").folder_path.name
+        for _ in range(3)
     ]
     assert sorted(set(names)) == names
 
 
 def test_a_replay_goes_on_where_the_file_is(directory: DatabaseDirectory, primary: Primary) -> None:
-    replay(DatabaseGeneration.begin(directory, DATABASE), primary.entries[:3], primary.entries[2].position)
-    generation = DatabaseGeneration.begin(directory, DATABASE)
-    assert generation.applied == primary.entries[2].position
+    replay(
+        DatabaseFileGeneration.create_from_previous(directory, DATABASE),
+        primary.entries[:3],
+        primary.entries[2].position,
+    )
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    assert generation.applied_position == primary.entries[2].position
     replay(generation, primary.entries[3:], primary.tail)
-    assert generation.database.read_bytes() == primary.path.read_bytes()
+    assert generation.database_path.read_bytes() == primary.path.read_bytes()
 
 
 def test_a_replay_that_was_cut_short_leaves_a_goal_that_the_next_must_pass(
     directory: DatabaseDirectory, primary: Primary
 ) -> None:
     goal = primary.entries[-1].position
-    running = DatabaseFileReplay(DatabaseGeneration.begin(directory, DATABASE), goal)
+    running = DatabaseFileReplay(DatabaseFileGeneration.create_from_previous(directory, DATABASE), goal)
     running.__enter__()
-    running.write(primary.entries[0].encoded[0])
+    running.apply_chunk(primary.entries[0].encoded[0])
     running.__exit__(KeyboardInterrupt)
-    generation = DatabaseGeneration.begin(directory, DATABASE)
-    assert (generation.applied, generation.goal) == (origin(DATABASE), goal)
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    assert (generation.applied_position, generation.replay_target_position) == (
+        initial_bookmark(DATABASE),
+        goal,
+    )
     replay(generation, primary.entries, goal)
-    assert (generation.applied, generation.goal) == (goal, None)
-    assert generation.database.read_bytes() == primary.path.read_bytes()
+    assert (generation.applied_position, generation.replay_target_position) == (goal, None)
+    assert generation.database_path.read_bytes() == primary.path.read_bytes()
 
 
 def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
@@ -160,22 +174,27 @@ def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
     """Cold storage may be behind what a checkpoint had begun to copy: such files were fetched anew, whole."""
     entries = primary.entries
     for start, end, goal in combinations(range(len(entries)), 3):
-        generation = DatabaseGeneration.create_empty(directory, DATABASE, "")
+        generation = DatabaseFileGeneration.create_empty(directory, DATABASE, "")
         replay(generation, entries[: start + 1], entries[start].position)
         running = DatabaseFileReplay(generation, entries[goal].position)
         running.__enter__()
         for one in [one for entry in entries[start + 1 : goal + 1] for one in entry.encoded]:
-            running.write(one)
+            running.apply_chunk(one)
         running.__exit__(KeyboardInterrupt)
         replay(
-            DatabaseGeneration.begin(directory, DATABASE), entries[start + 1 : end + 1], entries[end].position
+            DatabaseFileGeneration.create_from_previous(directory, DATABASE),
+            entries[start + 1 : end + 1],
+            entries[end].position,
         )
-        Engine.replica_reader(str(directory.folders()[-1] / "database")).close()
-        generation = DatabaseGeneration.begin(directory, DATABASE)
-        assert (generation.applied, generation.goal) == (entries[end].position, entries[goal].position)
+        Engine.open_replica_reader(str(directory.generation_folders()[-1] / "database")).close()
+        generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+        assert (generation.applied_position, generation.replay_target_position) == (
+            entries[end].position,
+            entries[goal].position,
+        )
         replay(generation, entries[end + 1 :], primary.tail)
-        assert (generation.applied, generation.goal) == (primary.tail, None)
-        assert generation.database.read_bytes() == primary.path.read_bytes()
+        assert (generation.applied_position, generation.replay_target_position) == (primary.tail, None)
+        assert generation.database_path.read_bytes() == primary.path.read_bytes()
 
 
 def test_a_goal_of_an_epoch_before_that_of_the_end_is_not_in_the_log(
@@ -184,8 +203,8 @@ def test_a_goal_of_an_epoch_before_that_of_the_end_is_not_in_the_log(
     """The log was rebuilt without its last entries; the goal would never have been reached."""
     with closing(Primary(tmp_path / "other", epoch=2)) as rebuilt:
         rebuilt.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
-        generation = DatabaseGeneration.begin(directory, DATABASE)
-        generation.set_goal_position(primary.tail)
+        generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+        generation.set_replay_target_position(primary.tail)
         with pytest.raises(Corrupt, match="may contain newer writes"):
             replay(generation, rebuilt.entries, rebuilt.tail)
 
@@ -195,30 +214,30 @@ def test_a_goal_that_is_not_in_the_log_is_corrupt(
 ) -> None:
     lost = Primary(tmp_path / "other", epoch=2)
     lost.run("CREATE TABLE lost (x)")
-    generation = DatabaseGeneration.begin(directory, DATABASE)
-    generation.set_goal_position(lost.tail)
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation.set_replay_target_position(lost.tail)
     lost.close()
     with pytest.raises(Corrupt, match="did not reach the target entry"):
         replay(generation, primary.entries, primary.tail)
-    assert generation.goal is not None
+    assert generation.replay_target_position is not None
 
 
 @pytest.mark.parametrize("kept", [0, 1, 3])
 def test_a_replay_that_ends_too_early_is_corrupt(
     directory: DatabaseDirectory, primary: Primary, kept: int
 ) -> None:
-    generation = DatabaseGeneration.begin(directory, DATABASE)
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
     with pytest.raises(Corrupt):
         replay(generation, primary.entries[:kept], primary.tail)
-    assert generation.goal == primary.tail
+    assert generation.replay_target_position == primary.tail
 
 
 def test_a_replay_takes_nothing_out_of_order_and_nothing_beyond_its_end(
     directory: DatabaseDirectory, primary: Primary
 ) -> None:
-    generation = DatabaseGeneration.begin(directory, DATABASE)
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
     with pytest.raises(Corrupt), DatabaseFileReplay(generation, primary.tail) as running:
-        running.write(primary.entries[2].encoded[0])
+        running.apply_chunk(primary.entries[2].encoded[0])
     with pytest.raises(Corrupt):
         replay(generation, primary.entries, primary.entries[1].position)
 
@@ -227,42 +246,42 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
     directory: DatabaseDirectory, primary: Primary
 ) -> None:
     generation = replayed(directory, primary)
-    directory.write_record(msgspec.structs.replace(generation.record, goal=primary.tail))
-    with generation.database.open("r+b") as file:
+    directory.write_file_metadata(msgspec.structs.replace(generation.file_metadata, goal=primary.tail))
+    with generation.database_path.open("r+b") as file:
         os.pwrite(file.fileno(), b"\xff" * 4, 28)
     _, hard = limit = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 30, hard))
     try:
-        again = DatabaseGeneration.begin(directory, DATABASE)
+        again = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
     assert "page 1 gives an invalid database size" in again.reset_reason
-    assert (again.applied, again.goal, again.database.read_bytes()) == (
-        origin(DATABASE),
+    assert (again.applied_position, again.replay_target_position, again.database_path.read_bytes()) == (
+        initial_bookmark(DATABASE),
         None,
         EMPTY_DATABASE,
     )
     replay(again, primary.entries, primary.tail)
-    assert again.database.read_bytes() == primary.path.read_bytes()
+    assert again.database_path.read_bytes() == primary.path.read_bytes()
 
 
 def test_a_goal_is_never_lowered(directory: DatabaseDirectory, primary: Primary) -> None:
-    generation = DatabaseGeneration.begin(directory, DATABASE)
-    generation.set_goal_position(primary.entries[3].position)
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation.set_replay_target_position(primary.entries[3].position)
     with pytest.raises(Corrupt):
-        generation.set_goal_position(primary.entries[1].position)
-    generation.set_goal_position(primary.entries[4].position)
+        generation.set_replay_target_position(primary.entries[1].position)
+    generation.set_replay_target_position(primary.entries[4].position)
     generation.set_applied_position(primary.entries[4].position)
-    assert generation.goal is None
+    assert generation.replay_target_position is None
 
 
-def change(directory: DatabaseDirectory, record: DatabaseFileRecord | None, what: str) -> None:
+def change(directory: DatabaseDirectory, record: DatabaseFileMetadata | None, what: str) -> None:
     """Makes the directory doubtful."""
     assert record is not None
-    database = directory.folders()[-1] / "database"
+    database = directory.generation_folders()[-1] / "database"
     match what:
         case "another boot":
-            directory.write_record(msgspec.structs.replace(record, boot="another"))
+            directory.write_file_metadata(msgspec.structs.replace(record, boot_id="another"))
         case "no file":
             database.unlink()
         case "two files":
@@ -294,36 +313,39 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
     directory: DatabaseDirectory, primary: Primary, what: str
 ) -> None:
     replayed(directory, primary)
-    change(directory, directory.read_record(), what)
-    generation = DatabaseGeneration.begin(directory, DATABASE)
+    change(directory, directory.read_file_metadata(), what)
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
     assert generation.reset_reason
-    assert generation.database.read_bytes() == EMPTY_DATABASE
-    assert (generation.applied, generation.goal) == (origin(DATABASE), None)
-    assert directory.folders() == [generation.path]
+    assert generation.database_path.read_bytes() == EMPTY_DATABASE
+    assert (generation.applied_position, generation.replay_target_position) == (
+        initial_bookmark(DATABASE),
+        None,
+    )
+    assert directory.generation_folders() == [generation.folder_path]
 
 
 def test_the_file_of_another_database_is_thrown_away(directory: DatabaseDirectory, primary: Primary) -> None:
     replayed(directory, primary)
-    generation = DatabaseGeneration.begin(directory, "other")
+    generation = DatabaseFileGeneration.create_from_previous(directory, "other")
     assert generation.reset_reason
-    assert generation.applied == origin("other")
+    assert generation.applied_position == initial_bookmark("other")
 
 
 def test_a_forgotten_copy_begins_empty(directory: DatabaseDirectory, primary: Primary) -> None:
     forgotten = replayed(directory, primary)
     forgotten.invalidate()
     forgotten.set_applied_position(primary.entries[0].position)
-    generation = DatabaseGeneration.begin(directory, DATABASE)
-    assert generation.applied == origin(DATABASE)
-    assert generation.database.read_bytes() == EMPTY_DATABASE
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    assert generation.applied_position == initial_bookmark(DATABASE)
+    assert generation.database_path.read_bytes() == EMPTY_DATABASE
 
 
 def test_a_process_that_died_before_its_first_record_leaves_nothing_that_counts(
     directory: DatabaseDirectory,
 ) -> None:
     (directory.create_generation_folder() / "database").write_bytes(b"x" * PAGE_SIZE)
-    generation = DatabaseGeneration.begin(directory, DATABASE)
-    assert generation.database.read_bytes() == EMPTY_DATABASE
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    assert generation.database_path.read_bytes() == EMPTY_DATABASE
 
 
 @pytest.mark.parametrize(
@@ -336,54 +358,57 @@ def test_a_record_of_any_bytes_leads_to_an_empty_file(
 ) -> None:
     replayed(directory, primary)
     (directory.path / "record").write_bytes(record)
-    generation = DatabaseGeneration.begin(directory, DATABASE)
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
     assert generation.reset_reason
-    assert generation.applied == origin(DATABASE)
+    assert generation.applied_position == initial_bookmark(DATABASE)
 
 
 def test_no_flipped_bit_of_a_record_is_believed(directory: DatabaseDirectory, primary: Primary) -> None:
     """One made an epoch of 2,097,154 of 2: that replica showed the same for ever, as what everybody waited for."""
     replayed(directory, primary)
-    record = directory.read_record()
+    record = directory.read_file_metadata()
     assert record is not None
     whole = record.encode()
-    assert DatabaseFileRecord.decode(whole) == record
+    assert DatabaseFileMetadata.decode(whole) == record
     for bit in range(8 * len(whole)):
         damaged = bytearray(whole)
         damaged[bit // 8] ^= 1 << bit % 8
         with pytest.raises(Corrupt):
-            DatabaseFileRecord.decode(bytes(damaged))
+            DatabaseFileMetadata.decode(bytes(damaged))
 
 
 def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> None:
     async def main() -> None:
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
-        owner = DatabaseDirectory.claim(tmp_path / "a", 0)
-        owner.spool.mkdir()
+        owner = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
+        owner.spool_folder.mkdir()
         cancelled, waiting = (
-            asyncio.create_task(DatabaseDirectory.acquire(owner.path, 30)) for _ in range(2)
+            asyncio.create_task(DatabaseDirectory.lock_or_create_substitute_async(owner.path, 30))
+            for _ in range(2)
         )
         await asyncio.sleep(0)
         await asyncio.to_thread(int)
         cancelled.cancel()
         await asyncio.wait([cancelled])
         assert not waiting.done()
-        owner.release()
+        owner.unlock()
         successor = await waiting
         assert successor.id == owner.id
-        assert not successor.spool.exists()
-        successor.release()
+        assert not successor.spool_folder.exists()
+        successor.unlock()
 
     asyncio.run(main())
 
 
 def test_shorter_record_and_keys_replace_longer_ones(tmp_path: Path) -> None:
-    directory = DatabaseDirectory.claim(tmp_path, 0)
-    short = DatabaseFileRecord(DATABASE, directory.boot, origin(DATABASE))
-    directory.write_record(msgspec.structs.replace(short, goal=short.applied))
+    directory = DatabaseDirectory.create_and_lock(tmp_path, 0)
+    short = DatabaseFileMetadata(DATABASE, directory.boot_id, initial_bookmark(DATABASE))
+    directory.write_file_metadata(msgspec.structs.replace(short, goal=short.applied_position))
     (tmp_path / "keys").write_bytes(bytes(10_000))
-    directory.write_record(short)
-    directory.write_idempotency_keys(short.applied, IdempotencyKeys(0))
-    assert directory.read_record() == short
-    assert (tmp_path / "keys").read_bytes() == encode_keys_file(short.applied, IdempotencyKeys(0))
-    directory.release()
+    directory.write_file_metadata(short)
+    directory.write_idempotency_keys(short.applied_position, IdempotencyKeys(0))
+    assert directory.read_file_metadata() == short
+    assert (tmp_path / "keys").read_bytes() == encode_idempotency_keys_file(
+        short.applied_position, IdempotencyKeys(0)
+    )
+    directory.unlock()

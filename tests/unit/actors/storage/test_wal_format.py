@@ -12,8 +12,8 @@ from tests.unit.replica_world import Primary
 
 from raylite.actors.storage.wal_format import (
     FRAME_BYTES,
-    FRAME_HEADER,
     FRAME_HEADER_BYTES,
+    FRAME_HEADER_STRUCT,
     HEADER_BYTES,
     PAGE_SIZE,
     ByteOrder,
@@ -48,7 +48,7 @@ def test_frames_are_sealed_as_the_loop_over_words_would(order: ByteOrder, seed: 
     total = fill_frame_checksums(frames, b"saltsalt", start, order)
     for index in range(3):
         upto = bytes(frames[: (index + 1) * FRAME_BYTES])
-        header = FRAME_HEADER.unpack_from(frames, index * FRAME_BYTES)
+        header = FRAME_HEADER_STRUCT.unpack_from(frames, index * FRAME_BYTES)
         assert header == (index + 1, 0, b"saltsalt", *chained_by_word(upto, start, order))
     assert total == chained_by_word(bytes(frames), start, order)
 
@@ -82,6 +82,6 @@ def test_a_wal_of_sqlite_is_encoded_to_the_same_bytes(tmp_path: Path) -> None:
     frames = bytearray(wal[HEADER_BYTES:])
     for at in range(0, len(frames), FRAME_BYTES):
         frames[at + 8 : at + FRAME_HEADER_BYTES] = bytes(16)
-    fill_frame_checksums(frames, header.salts, start, header.order)
+    fill_frame_checksums(frames, header.salts, start, header.checksum_byte_order)
     assert bytes(frames) == wal[HEADER_BYTES:]
     assert frame_offset(1 + len(frames) // FRAME_BYTES) == len(wal)

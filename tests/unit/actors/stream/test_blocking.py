@@ -13,7 +13,7 @@ import pytest
 from tests.unit.actors.stream.test_tls import certified
 from tests.unit.stream_world import DIALLER, KEY, LISTENER, run_on, until
 
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
@@ -125,9 +125,9 @@ def no_more_than(count: int) -> bool:
 
 
 def test_a_callers_threads_ask_by_themselves_until_that_fails_and_again_once_it_has_dialled() -> None:
-    actor = LISTENER.actor
+    actor = LISTENER.actor_name
 
-    class Around(Peers):
+    class Around(PeerActorClient):
         endpoint_now: Endpoint
 
         async def endpoint(self, _: str) -> Endpoint:
@@ -136,17 +136,17 @@ def test_a_callers_threads_ask_by_themselves_until_that_fails_and_again_once_it_
     async def body() -> None:
         surroundings = Around(None)
         runtime = Runtime(Settings("system", "", KEY, Regions()), peers=surroundings)
-        caller = runtime.caller("weur")
+        caller = runtime.transport_for_region("weur")
 
         async def asks_blocking(what: object, seconds: float = 5.0) -> Answer | None:
-            return await asyncio.to_thread(caller.ask_blocking, actor, asked(what), seconds)
+            return await asyncio.to_thread(caller.send_read_blocking, actor, asked(what), seconds)
 
         assert await asks_blocking(1) is None, "nobody knows where it is"
         for _ in range(2):
             before = sockets()
             server = await Server.start(LISTENER, echo, "127.0.0.1")
             surroundings.endpoint_now = server.endpoint
-            await caller.ask(actor, asked(1), 5.0)
+            await caller.send_query(actor, asked(1), 5.0)
             found = await asyncio.gather(*(asks_blocking(number) for number in range(20)))
             assert [value(one) for one in found] == list(range(20))
             assert await asks_blocking("silence", 0.05) is None

@@ -20,7 +20,7 @@ from raylite.actors.stream.codec import (
     decode_payload,
 )
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.handshake import DiallerHandshake, Endpoint, ListenerHandshake
+from raylite.actors.stream.handshake import ClientHandshake, Endpoint, ServerHandshake
 from raylite.actors.stream.server import Server, connect
 from raylite.policies import limits
 from raylite.policies.errors import NoReply, Overloaded
@@ -39,7 +39,7 @@ class Raw:
     """A peer made by hand: sends and reads bytes as a test says."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer, self.frames = reader, writer, FrameParser(limits.FRAME_BYTES)
+        self.reader, self.writer, self.frames = reader, writer, FrameParser(limits.MAX_FRAME_BYTES)
 
     @classmethod
     async def dial(cls, server: Server) -> Raw:
@@ -49,17 +49,17 @@ class Raw:
     async def member(cls, server: Server) -> Raw:
         """One that has completed the hello."""
         raw = await cls.dial(server)
-        dialling = DiallerHandshake(DIALLER, server.endpoint)
-        raw.writer.write(dialling.hello())
+        dialling = ClientHandshake(DIALLER, server.endpoint)
+        raw.writer.write(dialling.encode_hello())
         raw.writer.write(dialling.receive(await raw.frame())[1])
         return raw
 
     async def frame(self) -> Frame:
-        while (frame := self.frames.next()) is None:
+        while (frame := self.frames.next_frame()) is None:
             data = await self.reader.read(1 << 16)
             assert data, "the connection was ended"
             self.frames.feed(data)
-        return Frame(frame.kind, frame.number, memoryview(bytes(frame.payload)))
+        return Frame(frame.kind, frame.request_number, memoryview(bytes(frame.payload)))
 
     def send(self, kind: int, number: int, payload: Payload | bytes) -> None:
         buffer = bytearray()
@@ -86,8 +86,8 @@ class Raw:
 
 
 def test_strangers_are_dropped_at_once_whatever_they_send(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "HELLO_SECONDS", 3600.0)
-    hello = DiallerHandshake(DIALLER, Endpoint("127.0.0.1", 1, "follower:1", "enam")).hello()
+    monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_SECONDS", 3600.0)
+    hello = ClientHandshake(DIALLER, Endpoint("127.0.0.1", 1, "follower:1", "enam")).encode_hello()
     greetings = [
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
         bytes(64),
@@ -114,7 +114,7 @@ def test_strangers_are_dropped_at_once_whatever_they_send(run: Run, monkeypatch:
 
 
 def test_a_silent_stranger_is_dropped_at_the_deadline(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "HELLO_SECONDS", 0.02)
+    monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_SECONDS", 0.02)
 
     async def body() -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
@@ -130,7 +130,7 @@ def test_a_silent_stranger_is_dropped_at_the_deadline(run: Run, monkeypatch: pyt
 
 
 def test_a_member_outlives_the_handshake_deadline(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "HELLO_SECONDS", 0.02)
+    monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_SECONDS", 0.02)
 
     async def body() -> None:
         server = await Server.start(LISTENER, lambda _, message: message, "127.0.0.1")
@@ -147,7 +147,7 @@ def test_a_member_outlives_the_handshake_deadline(run: Run, monkeypatch: pytest.
 def test_of_too_many_strangers_the_one_that_was_silent_for_longest_goes_and_members_get_in(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "WAITING_HELLOS", 3)
+    monkeypatch.setattr(limits, "MAX_PENDING_HANDSHAKES", 3)
 
     async def body() -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
@@ -169,7 +169,7 @@ def test_requests_before_the_proof_are_not_heard(run: Run) -> None:
     async def body() -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
         raw = await Raw.dial(server)
-        raw.writer.write(DiallerHandshake(DIALLER, server.endpoint).hello())
+        raw.writer.write(ClientHandshake(DIALLER, server.endpoint).encode_hello())
         raw.send(REQUEST, 1, InspectLog("db"))
         assert await raw.was_dropped()
         assert not server.connections
@@ -182,13 +182,13 @@ def test_requests_before_the_proof_are_not_heard(run: Run) -> None:
 def test_a_recorded_hello_opens_nothing(run: Run) -> None:
     async def body() -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
-        first, dialling = await Raw.dial(server), DiallerHandshake(DIALLER, server.endpoint)
-        first.writer.write(dialling.hello())
+        first, dialling = await Raw.dial(server), ClientHandshake(DIALLER, server.endpoint)
+        first.writer.write(dialling.encode_hello())
         proof = dialling.receive(await first.frame())[1]
         first.writer.write(proof)
         await until(lambda: len(server.connections) == 1)
         second = await Raw.dial(server)
-        second.writer.write(dialling.hello() + proof)
+        second.writer.write(dialling.encode_hello() + proof)
         second.send(REQUEST, 1, InspectLog("db"))
         assert await second.was_dropped()
         assert (len(server.connections), server.failed_handshake_count) == (1, 1)
@@ -202,13 +202,17 @@ def test_a_recorded_hello_opens_nothing(run: Run) -> None:
 def test_requests_sent_along_with_the_proof_are_heard(run: Run) -> None:
     async def body() -> None:
         server = await Server.start(LISTENER, lambda _, message: message, "127.0.0.1")
-        raw, dialling = await Raw.dial(server), DiallerHandshake(DIALLER, server.endpoint)
-        raw.writer.write(dialling.hello())
+        raw, dialling = await Raw.dial(server), ClientHandshake(DIALLER, server.endpoint)
+        raw.writer.write(dialling.encode_hello())
         buffer = bytearray(dialling.receive(await raw.frame())[1])
         append_payload_frame(buffer, REQUEST, 9, InspectLog("db"))
         raw.writer.write(bytes(buffer))
         frame = await raw.frame()
-        assert (frame.kind, frame.number, decode_payload(frame.payload)) == (REPLY, 9, InspectLog("db"))
+        assert (frame.kind, frame.request_number, decode_payload(frame.payload)) == (
+            REPLY,
+            9,
+            InspectLog("db"),
+        )
         await raw.close()
         await server.stop()
 
@@ -238,7 +242,7 @@ def test_a_member_that_breaks_the_protocol_is_dropped_and_nobody_crashes(
         (connection,) = server.connections
         raw.send(kind, 1, payload)
         assert await raw.was_dropped()
-        assert reason in await connection.closed
+        assert reason in await connection.close_reason_future
         assert crashes == []
         await raw.close()
         await server.stop()
@@ -250,7 +254,7 @@ def test_a_member_that_announces_too_much_is_dropped_before_it_comes(run: Run) -
     async def body() -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
         raw = await Raw.member(server)
-        raw.writer.write((limits.FRAME_BYTES + 1).to_bytes(4, "big"))
+        raw.writer.write((limits.MAX_FRAME_BYTES + 1).to_bytes(4, "big"))
         assert await raw.was_dropped()
         await raw.close()
         await server.stop()
@@ -261,7 +265,7 @@ def test_a_member_that_announces_too_much_is_dropped_before_it_comes(run: Run) -
 def test_a_flood_of_requests_is_read_only_as_far_as_the_bound(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "CONNECTION_REQUESTS", 16)
+    monkeypatch.setattr(limits, "MAX_REQUESTS_PER_CONNECTION", 16)
 
     async def body() -> None:
         waiting: list[asyncio.Future[Payload | None]] = []
@@ -282,7 +286,7 @@ def test_a_flood_of_requests_is_read_only_as_far_as_the_bound(
         while len(replies) < 1000:
             assert len(waiting) <= len(replies) + 17
             waiting[len(replies)].set_result(Joined("db", "i"))
-            replies.append((await raw.frame()).number)
+            replies.append((await raw.frame()).request_number)
         assert replies == list(range(1000))
         assert most == 17
         await raw.close()
@@ -304,7 +308,7 @@ def test_replies_are_held_back_from_a_peer_that_does_not_read(run: Run) -> None:
         assert await other.call(InspectLog("db")) == LARGE
         assert connection._send_buffer.unsent_bytes <= limits.WRITE_BUFFER_BYTES + (3 << 20)
         for number in range(64):
-            assert (await raw.frame()).number == number
+            assert (await raw.frame()).request_number == number
         assert connection.unanswered_request_count == 0
         await other.stop()
         await raw.close()
@@ -314,13 +318,13 @@ def test_replies_are_held_back_from_a_peer_that_does_not_read(run: Run) -> None:
 
 
 def test_a_peer_that_does_not_read_holds_up_only_itself(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "OUTGOING_BYTES", 20 << 20)
+    monkeypatch.setattr(limits, "MAX_UNSENT_BYTES_PER_CONNECTION", 20 << 20)
 
     async def body() -> None:
         wake = asyncio.Event()
 
         async def sleeper(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            raw, listening = Raw(reader, writer), ListenerHandshake(LISTENER)
+            raw, listening = Raw(reader, writer), ServerHandshake(LISTENER)
             welcome = listening.receive(await raw.frame())
             assert isinstance(welcome, bytes)
             writer.write(welcome)
@@ -336,15 +340,15 @@ def test_a_peer_that_does_not_read_holds_up_only_itself(run: Run, monkeypatch: p
         lively = await connect(DIALLER, endpoint, no_handler)
         results: list[object] = []
         while not results:
-            stuck.post(LARGE, results.append)
+            stuck.send_with_callback(LARGE, results.append)
             assert await lively.call(LARGE) == Joined("db", "i")
         assert isinstance(results[0], Overloaded)
-        assert stuck._send_buffer.unsent_bytes <= limits.OUTGOING_BYTES + (2 << 20)
+        assert stuck._send_buffer.unsent_bytes <= limits.MAX_UNSENT_BYTES_PER_CONNECTION + (2 << 20)
         assert await lively.ping() < 5
         assert stuck._send_buffer.unsent_bytes > limits.WRITE_BUFFER_BYTES
         wake.set()
         await until(lambda: stuck._send_buffer.unsent_bytes <= limits.WRITE_BUFFER_BYTES)
-        waiting = stuck.waiting
+        waiting = stuck.pending_request_count
         assert waiting >= 20
         stuck.close()
         await until(lambda: len(results) == 1 + waiting)
@@ -361,7 +365,7 @@ def test_a_peer_that_does_not_read_holds_up_only_itself(run: Run, monkeypatch: p
 def test_stopping_does_not_wait_for_a_peer_that_does_not_read(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "CLOSE_SECONDS", 0.02)
+    monkeypatch.setattr(limits, "CONNECTION_CLOSE_TIMEOUT_SECONDS", 0.02)
 
     async def body() -> None:
         server = await Server.start(LISTENER, lambda _, message: LARGE, "127.0.0.1")

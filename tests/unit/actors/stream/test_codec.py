@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raylite.actors.core.messages import Append, Chunks, InspectLog, ReadChunks
 from raylite.actors.stream.codec import (
-    HEADER,
+    FRAME_HEADER_STRUCT,
     PING,
     REPLY,
     REQUEST,
@@ -26,7 +26,7 @@ from raylite.actors.stream.codec import (
     encode_payload,
 )
 from raylite.policies import limits
-from raylite.policies.bookmark import origin
+from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import ConstraintError, Error, NoReply, ParameterError
 from raylite.policies.features.transfer import OpenExport, RunImport
 from raylite.policies.query import (
@@ -37,11 +37,11 @@ from raylite.policies.query import (
     Rows,
     Statement,
     StatementMeta,
-    from_failure,
-    to_failure,
+    error_from_failure,
+    error_to_failure,
 )
 
-PLACE = origin("db")
+PLACE = initial_bookmark("db")
 META = StatementMeta(0.5, 1, 7, True, 8192, None, 2)
 VALUES = st.one_of(
     st.none(),
@@ -98,8 +98,8 @@ Taken = list[tuple[int, int, bytes]]
 
 def taken(frames: FrameParser) -> Taken:
     found: Taken = []
-    while (frame := frames.next()) is not None:
-        found.append((frame.kind, frame.number, bytes(frame.payload)))
+    while (frame := frames.next_frame()) is not None:
+        found.append((frame.kind, frame.request_number, bytes(frame.payload)))
     return found
 
 
@@ -153,8 +153,8 @@ def test_random_bytes_are_split_as_the_obvious_parser_does(data: bytes, limit: i
     for at in range(0, len(data), size):
         frames.feed(data[at : at + size])
         try:
-            while (frame := frames.next()) is not None:
-                found.append((frame.kind, frame.number, bytes(frame.payload)))
+            while (frame := frames.next_frame()) is not None:
+                found.append((frame.kind, frame.request_number, bytes(frame.payload)))
         except ProtocolViolation:
             refused = True
             break
@@ -167,7 +167,7 @@ def test_a_bad_length_is_refused_as_soon_as_it_is_there(length: int) -> None:
     frames = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
     frames.feed(length.to_bytes(4, "big"))
     with pytest.raises(ProtocolViolation, match="bytes"):
-        frames.next()
+        frames.next_frame()
 
 
 def test_a_truncated_frame_waits_for_the_rest() -> None:
@@ -175,7 +175,7 @@ def test_a_truncated_frame_waits_for_the_rest() -> None:
     for cut in range(len(data)):
         frames = FrameParser(100)
         frames.feed(data[:cut])
-        assert frames.next() is None
+        assert frames.next_frame() is None
 
 
 def test_a_taken_frame_leaves_nothing_behind() -> None:
@@ -193,9 +193,9 @@ def test_payloads_come_back_as_they_were(payload: Payload) -> None:
     size = append_payload_frame(buffer, REQUEST, 5, payload)
     frames = FrameParser(1 << 20)
     frames.feed(bytes(buffer[6:]))
-    frame = frames.next()
+    frame = frames.next_frame()
     assert frame is not None
-    assert (frame.kind, frame.number, len(frame.payload)) == (REQUEST, 5, size)
+    assert (frame.kind, frame.request_number, len(frame.payload)) == (REQUEST, 5, size)
     assert decode_payload(frame.payload) == payload
 
 
@@ -300,18 +300,18 @@ def test_not_a_number_and_infinity_travel() -> None:
 
 
 def test_errors_come_back_with_class_fields_and_bookmark() -> None:
-    failure = to_failure(ConstraintError("UNIQUE constraint failed", 2067, -1), "mark")
+    failure = error_to_failure(ConstraintError("UNIQUE constraint failed", 2067, -1), "mark")
     assert failure.bookmark == "mark"
-    error = from_failure(failure)
+    error = error_from_failure(failure)
     assert type(error) is ConstraintError
     assert error.args == ("UNIQUE constraint failed", 2067, -1)
-    assert type(from_failure(to_failure(NoReply("follower:1", "gone")))) is NoReply
+    assert type(error_from_failure(error_to_failure(NoReply("follower:1", "gone")))) is NoReply
 
 
 @given(st.text(), st.lists(st.one_of(st.text(), st.integers(), st.floats()), max_size=6).map(tuple))
 def test_any_failure_becomes_some_error(name: str, fields: tuple[str | int | float, ...]) -> None:
     for kind in (name, "ConstraintError", "Overloaded", "Error"):
-        error = from_failure(Failure(kind, fields))
+        error = error_from_failure(Failure(kind, fields))
         assert isinstance(error, Error)
 
 
@@ -319,7 +319,7 @@ def test_the_frame_of_an_empty_ping_is_thirteen_bytes() -> None:
     buffer = bytearray()
     append_frame(buffer, PING, 1)
     assert bytes(buffer) == b"\x00\x00\x00\x09\x04\x00\x00\x00\x00\x00\x00\x00\x01"
-    assert len(buffer) == HEADER.size
+    assert len(buffer) == FRAME_HEADER_STRUCT.size
 
 
 def test_an_append_of_one_page_costs_little_more_than_the_page() -> None:
@@ -341,6 +341,6 @@ def test_no_deadline_is_made_of_what_is_no_number(payload: Payload) -> None:
 
 
 def test_a_failure_whose_fields_give_no_text_is_an_error_that_has_one() -> None:
-    error = from_failure(Failure("StatementError", ("a", "b", "c")))
+    error = error_from_failure(Failure("StatementError", ("a", "b", "c")))
     assert type(error) is Error
     assert "StatementError" in str(error)

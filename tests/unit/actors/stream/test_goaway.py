@@ -25,11 +25,11 @@ def test_only_a_request_that_was_handled_has_an_unknown_outcome(run, distance):
     async def body():
         async with pair(lambda *_: asyncio.Future(), distance=distance) as (connection, server):
             other, results = await accepted(server), []
-            connection.post(append(1), results.append)
+            connection.send_with_callback(append(1), results.append)
             await until(lambda: other.unanswered_request_count == 1)
-            connection.post(append(2), results.append)
+            connection.send_with_callback(append(2), results.append)
             connection._send_buffer.flush_without_delay()
-            other.shut_down()
+            other.begin_shutdown()
             await until(lambda: len(results) == 2)
             assert [type(one) for one in results] == [NoReply, Unreachable]
 
@@ -41,10 +41,10 @@ def test_peer_that_writes_before_it_reads_still_gets_the_goaway(run):
         async with pair(agree) as (connection, server):
             other, results = await accepted(server), []
             connection._transport.pause_reading()
-            other.shut_down()
+            other.begin_shutdown()
             for number in range(3):
                 await asyncio.sleep(0.001)
-                connection.post(append(number), results.append)
+                connection.send_with_callback(append(number), results.append)
                 connection._send_buffer.flush()
             connection._transport.resume_reading()
             await until(lambda: len(results) == 3)
@@ -54,7 +54,7 @@ def test_peer_that_writes_before_it_reads_still_gets_the_goaway(run):
 
 
 def test_stop_ends_although_the_peer_never_closes(run, monkeypatch):
-    monkeypatch.setattr(limits, "CLOSE_SECONDS", 0.01)
+    monkeypatch.setattr(limits, "CONNECTION_CLOSE_TIMEOUT_SECONDS", 0.01)
 
     async def body():
         async with pair(agree) as (connection, server):
@@ -77,9 +77,9 @@ def test_reply_that_was_held_back_for_a_slow_reader_is_delivered(run):
             other = await accepted(server)
             connection._transport.pause_reading()
             first, second = connection.start_request(append(1)), connection.start_request(append(2))
-            await until(lambda: other._held_replies)
+            await until(lambda: other._replies_awaiting_buffer_space)
             other.fence("actor", "stopped")
-            other.shut_down()
+            other.begin_shutdown()
             connection._transport.resume_reading()
             assert await first == large
             assert isinstance(await second, Appended)

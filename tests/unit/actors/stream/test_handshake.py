@@ -11,20 +11,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.stream.codec import PROOF, WELCOME, Frame, FrameParser, ProtocolViolation
+from raylite.actors.stream.codec import AUTH_PROOF, WELCOME, Frame, FrameParser, ProtocolViolation
 from raylite.actors.stream.handshake import (
-    DiallerHandshake,
+    ClientHandshake,
     Endpoint,
     HandshakeRefused,
     Identity,
-    ListenerHandshake,
     Peer,
+    ServerHandshake,
     derive_key,
     hkdf,
 )
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unauthorized, Unreachable
-from raylite.policies.versions import PROTOCOL
+from raylite.policies.versions import PROTOCOL_VERSION
 
 KEY = derive_key(b"token", "system")
 DIALLER = Identity("primary:shop", "weur", KEY, "p1")
@@ -35,35 +35,35 @@ ENDPOINT = Endpoint("127.0.0.1", 4000, "follower:1", "enam")
 def frame(data: bytes) -> Frame:
     frames = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
     frames.feed(data)
-    found = frames.next()
+    found = frames.next_frame()
     assert found is not None
-    assert frames.next() is None
+    assert frames.next_frame() is None
     return found
 
 
-def answer(listening: ListenerHandshake, data: bytes) -> bytes:
+def answer(listening: ServerHandshake, data: bytes) -> bytes:
     result = listening.receive(frame(data))
     assert isinstance(result, bytes)
     return result
 
 
 def test_both_sides_learn_who_the_other_is() -> None:
-    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
-    peer, proof = dialling.receive(frame(answer(listening, dialling.hello())))
+    dialling, listening = ClientHandshake(DIALLER, ENDPOINT), ServerHandshake(LISTENER)
+    peer, proof = dialling.receive(frame(answer(listening, dialling.encode_hello())))
     assert peer == Peer("follower:1", "enam", "p2")
     assert listening.receive(frame(proof)) == Peer("primary:shop", "weur", "p1")
 
 
 def test_a_listener_with_another_key_is_unauthorized() -> None:
-    dialling = DiallerHandshake(DIALLER, ENDPOINT)
-    listening = ListenerHandshake(replace(LISTENER, key=derive_key(b"token", "another system")))
+    dialling = ClientHandshake(DIALLER, ENDPOINT)
+    listening = ServerHandshake(replace(LISTENER, auth_key=derive_key(b"token", "another system")))
     with pytest.raises(Unauthorized):
-        dialling.receive(frame(answer(listening, dialling.hello())))
+        dialling.receive(frame(answer(listening, dialling.encode_hello())))
 
 
 def mac(key: bytes, side: bytes, hello: Frame, welcome: bytes) -> bytes:
     """The mac as docs describe it, by hand."""
-    sizes = struct.pack(">QII", hello.number, len(hello.payload), len(welcome))
+    sizes = struct.pack(">QII", hello.request_number, len(hello.payload), len(welcome))
     return hmac.digest(key, b"raylite " + side + sizes + bytes(hello.payload) + welcome, "sha256")
 
 
@@ -75,11 +75,11 @@ def mac(key: bytes, side: bytes, hello: Frame, welcome: bytes) -> bytes:
 def test_only_the_diallers_own_mac_under_the_key_is_a_proof(
     key: bytes, side: bytes, *, accepted: bool
 ) -> None:
-    hello, listening = frame(DiallerHandshake(DIALLER, ENDPOINT).hello()), ListenerHandshake(LISTENER)
+    hello, listening = frame(ClientHandshake(DIALLER, ENDPOINT).encode_hello()), ServerHandshake(LISTENER)
     welcome = listening.receive(hello)
     assert isinstance(welcome, bytes)
     proof = mac(key, side, hello, bytes(frame(welcome).payload[32:]))
-    forged = Frame(PROOF, hello.number, memoryview(proof))
+    forged = Frame(AUTH_PROOF, hello.request_number, memoryview(proof))
     if accepted:
         assert listening.receive(forged) == Peer("primary:shop", "weur", "p1")
     else:
@@ -88,52 +88,52 @@ def test_only_the_diallers_own_mac_under_the_key_is_a_proof(
 
 
 def test_a_recorded_hello_and_proof_are_refused_the_second_time() -> None:
-    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
-    hello = dialling.hello()
+    dialling, listening = ClientHandshake(DIALLER, ENDPOINT), ServerHandshake(LISTENER)
+    hello = dialling.encode_hello()
     _, proof = dialling.receive(frame(answer(listening, hello)))
-    again = ListenerHandshake(LISTENER)
+    again = ServerHandshake(LISTENER)
     answer(again, hello)
     with pytest.raises(HandshakeRefused):
         again.receive(frame(proof))
 
 
 def test_a_recorded_welcome_is_refused_the_second_time() -> None:
-    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
-    welcome = answer(listening, dialling.hello())
+    dialling, listening = ClientHandshake(DIALLER, ENDPOINT), ServerHandshake(LISTENER)
+    welcome = answer(listening, dialling.encode_hello())
     with pytest.raises(Unauthorized):
-        DiallerHandshake(DIALLER, ENDPOINT).receive(frame(welcome))
+        ClientHandshake(DIALLER, ENDPOINT).receive(frame(welcome))
 
 
 def test_the_listeners_own_mac_sent_back_proves_nothing() -> None:
-    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
-    welcome = frame(answer(listening, dialling.hello()))
+    dialling, listening = ClientHandshake(DIALLER, ENDPOINT), ServerHandshake(LISTENER)
+    welcome = frame(answer(listening, dialling.encode_hello()))
     with pytest.raises(HandshakeRefused):
-        listening.receive(Frame(PROOF, welcome.number, welcome.payload[:32]))
+        listening.receive(Frame(AUTH_PROOF, welcome.request_number, welcome.payload[:32]))
 
 
 def test_a_hello_sent_back_to_its_sender_is_refused() -> None:
     with pytest.raises(HandshakeRefused, match="the address now belongs to"):
-        ListenerHandshake(DIALLER).receive(frame(DiallerHandshake(DIALLER, ENDPOINT).hello()))
+        ServerHandshake(DIALLER).receive(frame(ClientHandshake(DIALLER, ENDPOINT).encode_hello()))
 
 
 def test_a_dialler_is_turned_away_where_another_actor_lives_now() -> None:
     dialling, listening = (
-        DiallerHandshake(DIALLER, ENDPOINT),
-        ListenerHandshake(replace(LISTENER, actor="follower:2")),
+        ClientHandshake(DIALLER, ENDPOINT),
+        ServerHandshake(replace(LISTENER, actor_name="follower:2")),
     )
     with pytest.raises(HandshakeRefused) as refused:
-        listening.receive(frame(dialling.hello()))
+        listening.receive(frame(dialling.encode_hello()))
     with pytest.raises(Unreachable, match="the address now belongs to follower:2"):
         dialling.receive(frame(refused.value.response))
 
 
 def test_a_dialler_refuses_a_listener_of_another_name_that_holds_the_key() -> None:
-    dialling = DiallerHandshake(DIALLER, ENDPOINT)
-    hello = frame(dialling.hello())
+    dialling = ClientHandshake(DIALLER, ENDPOINT)
+    hello = frame(dialling.encode_hello())
     welcome = msgspec.msgpack.encode(("follower:2", "enam", "p2", bytes(32)))
     payload = mac(KEY, b"listener", hello, welcome) + welcome
     with pytest.raises(Unreachable, match="the address now belongs to follower:2"):
-        dialling.receive(Frame(WELCOME, hello.number, memoryview(payload)))
+        dialling.receive(Frame(WELCOME, hello.request_number, memoryview(payload)))
 
 
 def replace_actor(actor: str) -> Endpoint:
@@ -145,28 +145,28 @@ def with_version(data: bytes, version: int) -> bytes:
 
 
 def test_another_version_is_refused_by_either_side_with_words() -> None:
-    dialling = DiallerHandshake(DIALLER, ENDPOINT)
+    dialling = ClientHandshake(DIALLER, ENDPOINT)
     with pytest.raises(HandshakeRefused) as refused:
-        ListenerHandshake(LISTENER).receive(frame(with_version(dialling.hello(), PROTOCOL + 1)))
+        ServerHandshake(LISTENER).receive(frame(with_version(dialling.encode_hello(), PROTOCOL_VERSION + 1)))
     with pytest.raises(Unreachable, match="version"):
         dialling.receive(frame(refused.value.response))
-    welcome = answer(ListenerHandshake(LISTENER), dialling.hello())
+    welcome = answer(ServerHandshake(LISTENER), dialling.encode_hello())
     with pytest.raises(Unreachable, match="version"):
-        dialling.receive(frame(with_version(welcome, PROTOCOL + 1)))
+        dialling.receive(frame(with_version(welcome, PROTOCOL_VERSION + 1)))
 
 
 def test_a_change_of_any_byte_of_the_handshake_is_noticed() -> None:
-    dialling = DiallerHandshake(DIALLER, ENDPOINT)
-    hello = dialling.hello()
+    dialling = ClientHandshake(DIALLER, ENDPOINT)
+    hello = dialling.encode_hello()
     for at in range(4, len(hello)):
         changed = hello[:at] + bytes([hello[at] ^ 1]) + hello[at + 1 :]
         with pytest.raises((Error, HandshakeRefused, ProtocolViolation)):
-            dialling.receive(frame(answer(ListenerHandshake(LISTENER), changed)))
+            dialling.receive(frame(answer(ServerHandshake(LISTENER), changed)))
 
 
 def test_a_change_of_any_byte_of_the_welcome_or_proof_is_noticed() -> None:
-    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
-    welcome = answer(listening, dialling.hello())
+    dialling, listening = ClientHandshake(DIALLER, ENDPOINT), ServerHandshake(LISTENER)
+    welcome = answer(listening, dialling.encode_hello())
     for at in range(4, len(welcome)):
         with pytest.raises((Error, ProtocolViolation)):
             dialling.receive(frame(welcome[:at] + bytes([welcome[at] ^ 1]) + welcome[at + 1 :]))
@@ -178,24 +178,24 @@ def test_a_change_of_any_byte_of_the_welcome_or_proof_is_noticed() -> None:
 
 @given(st.integers(0, 255), st.integers(0, 2**64 - 1), st.binary(max_size=200))
 def test_garbage_is_never_accepted(kind: int, number: int, payload: bytes) -> None:
-    for version in (number, frame(DiallerHandshake(DIALLER, ENDPOINT).hello()).number):
+    for version in (number, frame(ClientHandshake(DIALLER, ENDPOINT).encode_hello()).request_number):
         garbage = Frame(kind, version, memoryview(payload))
         with pytest.raises((HandshakeRefused, ProtocolViolation)):
-            ListenerHandshake(LISTENER).receive(garbage)
+            ServerHandshake(LISTENER).receive(garbage)
         with pytest.raises((Error, ProtocolViolation)):
-            DiallerHandshake(DIALLER, ENDPOINT).receive(garbage)
-        listening = ListenerHandshake(LISTENER)
-        answer(listening, DiallerHandshake(DIALLER, ENDPOINT).hello())
+            ClientHandshake(DIALLER, ENDPOINT).receive(garbage)
+        listening = ServerHandshake(LISTENER)
+        answer(listening, ClientHandshake(DIALLER, ENDPOINT).encode_hello())
         with pytest.raises((HandshakeRefused, ProtocolViolation)):
             listening.receive(garbage)
 
 
 def test_a_welcome_before_its_time_is_a_violation() -> None:
-    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
-    welcome = frame(answer(listening, dialling.hello()))
+    dialling, listening = ClientHandshake(DIALLER, ENDPOINT), ServerHandshake(LISTENER)
+    welcome = frame(answer(listening, dialling.encode_hello()))
     assert welcome.kind == WELCOME
     with pytest.raises(ProtocolViolation):
-        ListenerHandshake(LISTENER).receive(welcome)
+        ServerHandshake(LISTENER).receive(welcome)
 
 
 def test_keys_differ_by_token_and_by_system() -> None:
@@ -213,12 +213,12 @@ def test_hkdf_gives_the_bytes_of_the_rfcs_first_case() -> None:
 def test_an_identity_does_not_show_its_key() -> None:
     assert KEY.hex() not in repr(LISTENER)
     assert repr(KEY) not in repr(LISTENER)
-    assert Identity("a", "r", KEY).process != Identity("a", "r", KEY).process
+    assert Identity("a", "r", KEY).process_id != Identity("a", "r", KEY).process_id
 
 
 def test_hellos_with_the_longest_names_fit_their_limit() -> None:
     name = "replica:" + "é" * limits.NAME_CHARACTERS + ":" + "r" * limits.NAME_CHARACTERS
-    dialling = DiallerHandshake(replace(DIALLER, actor=name), replace_actor(name))
-    listening = ListenerHandshake(replace(LISTENER, actor=name))
-    welcome = answer(listening, dialling.hello())
-    assert dialling.receive(frame(welcome))[0].actor == name
+    dialling = ClientHandshake(replace(DIALLER, actor_name=name), replace_actor(name))
+    listening = ServerHandshake(replace(LISTENER, actor_name=name))
+    welcome = answer(listening, dialling.encode_hello())
+    assert dialling.receive(frame(welcome))[0].actor_name == name

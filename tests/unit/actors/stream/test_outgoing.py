@@ -41,11 +41,11 @@ class Written(asyncio.Transport):
         assert high == limits.WRITE_BUFFER_BYTES
 
     def numbers(self) -> list[int]:
-        frames = FrameParser(limits.FRAME_BYTES)
+        frames = FrameParser(limits.MAX_FRAME_BYTES)
         frames.feed(b"".join(data for _, data in self.writes))
         found: list[int] = []
-        while (frame := frames.next()) is not None:
-            found.append(frame.number)
+        while (frame := frames.next_frame()) is not None:
+            found.append(frame.request_number)
         return found
 
 
@@ -65,7 +65,7 @@ def test_all_that_is_queued_in_one_turn_is_one_write(run: Run) -> None:
         transport = Written()
         outgoing = made(transport)
         for number in range(1, 51):
-            outgoing.queue(REQUEST, number, append(number), is_request=True)
+            outgoing.queue_frame(REQUEST, number, append(number), is_request=True)
         assert transport.writes == []
         assert outgoing.last_sent_request_number == 0
         assert outgoing.unsent_bytes > 50 * 13
@@ -74,7 +74,7 @@ def test_all_that_is_queued_in_one_turn_is_one_write(run: Run) -> None:
         assert transport.numbers() == list(range(1, 51))
         assert outgoing.last_sent_request_number == 50
         assert outgoing.unsent_bytes == 0
-        outgoing.queue(REQUEST, 51, append(51), is_request=True)
+        outgoing.queue_frame(REQUEST, 51, append(51), is_request=True)
         await turn()
         assert len(transport.writes) == 2
 
@@ -93,10 +93,10 @@ def test_a_connection_that_cannot_write_keeps_no_other_from_it(run: Run) -> None
     async def body() -> None:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(ignore)
-        cork, transports = WriteBatcher(loop), [Written(), Broken(), Written()]
-        outgoing = [SendBuffer(loop, transport, cork) for transport in transports]
+        write_batcher, transports = WriteBatcher(loop), [Written(), Broken(), Written()]
+        outgoing = [SendBuffer(loop, transport, write_batcher) for transport in transports]
         for one in outgoing:
-            one.queue(REQUEST, 1, append(1), is_request=True)
+            one.queue_frame(REQUEST, 1, append(1), is_request=True)
         await turn()
         await turn()
         assert [transport.numbers() for transport in transports] == [[1], [], [1]]
@@ -109,7 +109,7 @@ def test_much_in_one_turn_does_not_gather(run: Run) -> None:
         transport = Written()
         outgoing = made(transport)
         for number in range(1, 9):
-            outgoing.queue(REQUEST, number, append(number, 1 << 19), is_request=True)
+            outgoing.queue_frame(REQUEST, number, append(number, 1 << 19), is_request=True)
             assert outgoing.unsent_bytes <= limits.WRITE_BUFFER_BYTES
         await turn()
         assert transport.numbers() == list(range(1, 9))
@@ -118,15 +118,15 @@ def test_much_in_one_turn_does_not_gather(run: Run) -> None:
 
 
 def test_a_message_that_is_too_large_leaves_no_byte_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "FRAME_BYTES", 5000)
+    monkeypatch.setattr(limits, "MAX_FRAME_BYTES", 5000)
 
     async def body() -> None:
         transport = Written()
         outgoing = made(transport)
-        outgoing.queue(REQUEST, 1, append(1), is_request=True)
+        outgoing.queue_frame(REQUEST, 1, append(1), is_request=True)
         with pytest.raises(LimitExceeded):
-            outgoing.queue(REQUEST, 2, append(2, 5000), is_request=True)
-        outgoing.queue(REQUEST, 3, append(3), is_request=True)
+            outgoing.queue_frame(REQUEST, 2, append(2, 5000), is_request=True)
+        outgoing.queue_frame(REQUEST, 3, append(3), is_request=True)
         await turn()
         assert transport.numbers() == [1, 3]
 
@@ -140,7 +140,7 @@ def test_a_delay_keeps_order_and_holds_each_write_as_long(run: Run) -> None:
         queued: list[float] = []
         for number in range(1, 31):
             queued.append(time.monotonic())
-            outgoing.queue(REQUEST, number, append(number), is_request=True)
+            outgoing.queue_frame(REQUEST, number, append(number), is_request=True)
             await after(0.002)
         assert outgoing.unsent_bytes > 0
         assert outgoing.last_sent_request_number < 30
@@ -159,10 +159,10 @@ def test_what_is_delayed_is_lost_when_it_stops() -> None:
     async def body() -> None:
         transport = Written()
         outgoing = made(transport, 0.01)
-        outgoing.queue(REQUEST, 1, append(1), is_request=True)
+        outgoing.queue_frame(REQUEST, 1, append(1), is_request=True)
         await turn()
-        outgoing.queue(REQUEST, 2, append(2), is_request=True)
-        outgoing.stop()
+        outgoing.queue_frame(REQUEST, 2, append(2), is_request=True)
+        outgoing.discard_frames()
         await after(0.03)
         assert transport.writes == []
         assert (outgoing.last_sent_request_number, outgoing.unsent_bytes) == (0, 0)
@@ -189,7 +189,7 @@ def test_distant_regions_are_a_round_trip_apart_and_near_ones_are_not(run: Run) 
             begin = time.monotonic()
             replies: list[object] = []
             for number in range(100):
-                connection.post(append(number), replies.append)
+                connection.send_with_callback(append(number), replies.append)
             assert await connection.call(InspectLog("db")) == InspectLog("db")
             assert replies == [append(number) for number in range(100)]
             assert time.monotonic() - begin < 100 * 0.04

@@ -16,9 +16,9 @@ from raylite.actors.core.messages import Append, Appended, InspectLog, Joined
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import Machine
 from raylite.actors.stream.codec import Payload
-from raylite.actors.stream.connection import Connection, Handler, OnCrash
+from raylite.actors.stream.connection import Connection, CrashCallback, RequestHandler
 from raylite.actors.stream.handshake import Endpoint, Identity, derive_key
-from raylite.actors.stream.server import RegionDelay, Server, connect, report_crash
+from raylite.actors.stream.server import RegionDelayFunction, Server, connect, report_crash
 from raylite.policies import limits
 from raylite.policies.errors import (
     DatabaseNotFound,
@@ -32,7 +32,7 @@ from raylite.policies.errors import (
     Unauthorized,
     Unreachable,
 )
-from raylite.policies.query import Failure, Mode, Query, Statement, to_failure
+from raylite.policies.query import Failure, Mode, Query, Statement, error_to_failure
 
 
 @pytest.fixture(params=LOOPS)
@@ -55,11 +55,11 @@ def refuse(_connection: Connection, message: Payload) -> Payload:
 
 @asynccontextmanager
 async def pair(
-    handler: Handler,
-    asked: Handler = refuse,
+    handler: RequestHandler,
+    asked: RequestHandler = refuse,
     *,
-    on_crash: OnCrash = report_crash,
-    distance: RegionDelay | None = None,
+    on_crash: CrashCallback = report_crash,
+    distance: RegionDelayFunction | None = None,
 ) -> AsyncGenerator[tuple[Connection, Server]]:
     server = await Server.start(LISTENER, handler, "127.0.0.1", on_crash=on_crash, distance=distance)
     connection = await connect(DIALLER, server.endpoint, asked, on_crash=on_crash, distance=distance)
@@ -81,8 +81,8 @@ def test_a_call_returns_the_handlers_reply(run: Run) -> None:
     async def body() -> None:
         async with pair(agree) as (connection, server):
             assert await connection.call(append(7)) == Appended("db", 7, 1, PLACE)
-            assert connection.peer.actor == server.endpoint.actor == "follower:1"
-            assert (await accepted(server)).peer.process == DIALLER.process
+            assert connection.peer.actor_name == server.endpoint.actor == "follower:1"
+            assert (await accepted(server)).peer.process_id == DIALLER.process_id
 
     run(body)
 
@@ -109,7 +109,7 @@ def test_requests_arrive_in_order_and_replies_leave_when_they_are_ready(run: Run
 
         async with pair(handler) as (connection, _):
             for index in range(500):
-                connection.post(append(index), replied.append)
+                connection.send_with_callback(append(index), replied.append)
             await until(lambda: len(taken) == 500)
             assert [index for index, _ in taken] == list(range(500))
             for index, future in reversed(taken):
@@ -170,11 +170,11 @@ def test_errors_of_the_handler_are_raised_where_it_was_asked(run: Run) -> None:
 
 def test_a_failures_bookmark_is_there_for_who_asks_for_it(run: Run) -> None:
     async def body() -> None:
-        failure = to_failure(DatabaseNotFound("shop"), "mark")
+        failure = error_to_failure(DatabaseNotFound("shop"), "mark")
         async with pair(lambda _, message: failure) as (connection, _):
             assert await connection.request(append(1)) == failure
             posted: list[object] = []
-            connection.post(append(1), posted.append)
+            connection.send_with_callback(append(1), posted.append)
             await until(lambda: len(posted) == 1)
             assert isinstance(posted[0], DatabaseNotFound)
             assert not isinstance(posted[0], Failure)
@@ -236,8 +236,8 @@ def test_a_callbacks_bug_ends_the_connection_and_is_reported(run: Run) -> None:
             def buggy(_reply: object) -> None:
                 raise ZeroDivisionError
 
-            connection.post(append(1), buggy)
-            assert "ZeroDivisionError" in await connection.closed
+            connection.send_with_callback(append(1), buggy)
+            assert "ZeroDivisionError" in await connection.close_reason_future
             assert [type(crash) for crash in crashes] == [ZeroDivisionError]
 
     run(body)
@@ -264,13 +264,13 @@ def test_a_query_that_cannot_be_sent_leaves_the_connection_whole(run: Run) -> No
             with pytest.raises(ParameterError):
                 await connection.call(bad)
             assert await connection.call(good) == good
-            assert connection.waiting == 0
+            assert connection.pending_request_count == 0
 
     run(body)
 
 
 def test_what_is_too_large_is_refused_on_either_side(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "FRAME_BYTES", 10_000)
+    monkeypatch.setattr(limits, "MAX_FRAME_BYTES", 10_000)
 
     async def body() -> None:
         async with pair(lambda _, message: append(1, 9_990)) as (connection, _):
@@ -297,10 +297,10 @@ def test_a_deadline_says_that_the_request_may_have_been_received(run: Run) -> No
             with pytest.raises(NoReply, match=r"no reply within 0.01 s") as late:
                 await connection.call(append(0), 0.01)
             assert late.value.may_have_applied
-            assert connection.waiting == 1
+            assert connection.pending_request_count == 1
             answers[0].set_result(append(0))
             assert await connection.call(append(1)) == append(1)
-            assert connection.waiting == 0
+            assert connection.pending_request_count == 0
 
     run(body)
 
@@ -336,15 +336,15 @@ def test_an_end_tells_what_left_from_what_did_not(run: Run) -> None:
         async with pair(never) as (connection, server):
             other = await accepted(server)
             results: list[object] = []
-            connection.post(append(1), results.append)
+            connection.send_with_callback(append(1), results.append)
             await until(lambda: other.unanswered_request_count == 1)
-            connection.post(append(2), results.append)
+            connection.send_with_callback(append(2), results.append)
             connection.abort("enough")
-            connection.post(append(3), results.append)
+            connection.send_with_callback(append(3), results.append)
             assert results == []
             await until(lambda: len(results) == 3)
             assert [type(result) for result in results] == [NoReply, Unreachable, Unreachable]
-            assert await connection.closed == "enough"
+            assert await connection.close_reason_future == "enough"
             for asking in (connection.call(append(4)), connection.ping()):
                 with pytest.raises(Unreachable, match="enough"):
                     await asking
@@ -361,7 +361,7 @@ def test_a_close_still_sends_what_was_posted(run: Run) -> None:
 
         async with pair(handler) as (connection, _):
             results: list[object] = []
-            connection.post(append(1), results.append)
+            connection.send_with_callback(append(1), results.append)
             connection.close()
             await until(lambda: bool(results and taken))
             assert isinstance(results[0], NoReply)
@@ -374,7 +374,7 @@ def test_a_peer_that_goes_away_fails_what_waits(run: Run) -> None:
     async def body() -> None:
         async with pair(never) as (connection, server):
             waiting = [asyncio.ensure_future(connection.call(append(index))) for index in range(3)]
-            pinged = [asyncio.ensure_future(connection.closed) for _ in range(2)]
+            pinged = [asyncio.ensure_future(connection.close_reason_future) for _ in range(2)]
             pinged[0].cancel()
             other = await accepted(server)
             await until(lambda: other.unanswered_request_count == 3)
@@ -385,7 +385,7 @@ def test_a_peer_that_goes_away_fails_what_waits(run: Run) -> None:
             assert [type(error) for error in errors] == [NoReply] * 3
             await until(lambda: bool(reasons))
             assert reasons == [await pinged[1]]
-            assert connection.waiting == 0
+            assert connection.pending_request_count == 0
 
     run(body)
 
@@ -404,12 +404,12 @@ def test_a_connections_end_leaves_its_handlers_running_and_the_servers_end_cance
             return append(1)
 
         async with pair(handler) as (connection, server):
-            connection.post(append(1), lambda _: None)
+            connection.send_with_callback(append(1), lambda _: None)
             await begun.wait()
             other = await accepted(server)
             connection.close()
-            await other.closed
-            assert other._tasks
+            await other.close_reason_future
+            assert other._handler_tasks
             assert not cancelled.is_set()
             await server.stop()
             assert cancelled.is_set()
@@ -428,10 +428,12 @@ def test_processes_of_one_machine_meet_beside_its_network(run: Run, monkeypatch:
             async with pair(agree) as (connection, _):
                 families.append(connection._transport.get_extra_info("socket").family)  # pyright: ignore[reportPrivateUsage]
                 assert await connection.call(append(1)) is not None
-        taken = machine.here.listen_locally("127.0.0.1", 1)
+        taken = machine.current_machine.listen_on_unix_socket("127.0.0.1", 1)
         assert taken is not None
-        assert machine.here.listen_locally("127.0.0.1", 1) is None
-        assert machine.here.connect_locally("127.0.0.1", 1) is None, "nobody listens there yet"
+        assert machine.current_machine.listen_on_unix_socket("127.0.0.1", 1) is None
+        assert machine.current_machine.connect_to_unix_socket("127.0.0.1", 1) is None, (
+            "nobody listens there yet"
+        )
         taken.close()
         assert families == [socket.AF_UNIX, socket.AF_INET]
 
@@ -446,7 +448,7 @@ def test_the_system_ends_connections_to_machines_that_vanished(
     def nobody(*_: object) -> None:
         """Nobody listens beside the port."""
 
-    monkeypatch.setattr(Machine, "connect_locally", nobody)
+    monkeypatch.setattr(Machine, "connect_to_unix_socket", nobody)
 
     async def body() -> None:
         async with pair(agree) as (connection, server):
@@ -535,7 +537,7 @@ def test_a_ping_measures_the_way_there_and_back(run: Run) -> None:
     async def body() -> None:
         async with pair(never) as (connection, _):
             assert 0 < await connection.ping() < 5
-            assert connection.waiting == 0
+            assert connection.pending_request_count == 0
             with pytest.raises(NoReply):
                 await connection.ping(0)
 
@@ -545,13 +547,13 @@ def test_a_ping_measures_the_way_there_and_back(run: Run) -> None:
 def test_more_requests_than_the_bound_are_refused_without_a_byte(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "CONNECTION_REQUESTS", 5)
+    monkeypatch.setattr(limits, "MAX_REQUESTS_PER_CONNECTION", 5)
 
     async def body() -> None:
         async with pair(never) as (connection, server):
             results: list[Payload | Error | None] = []
             for index in range(7):
-                connection.post(append(index), results.append)
+                connection.send_with_callback(append(index), results.append)
             await until(lambda: len(results) == 2)
             assert [type(result) for result in results] == [Overloaded, Overloaded]
             other = await accepted(server)
@@ -565,7 +567,7 @@ def test_more_requests_than_the_bound_are_refused_without_a_byte(
 def test_two_connections_at_their_bound_do_not_block_each_other(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "CONNECTION_REQUESTS", 4)
+    monkeypatch.setattr(limits, "MAX_REQUESTS_PER_CONNECTION", 4)
 
     async def body() -> None:
         async def nested(connection: Connection, message: Payload) -> Payload | None:

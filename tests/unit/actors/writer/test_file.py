@@ -18,10 +18,10 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.actors.writer.file import PrimaryFile
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, StorageFull
 from raylite.policies.query import Mode, Query, Statement
 
@@ -36,10 +36,10 @@ class Copy:
     """A primary's copy in a directory of its own. made: all that it has handed on."""
 
     def __init__(self, path: Path) -> None:
-        self.directory = DatabaseDirectory.claim(path, 0)
-        self.generation = DatabaseGeneration.begin(self.directory, DATABASE)
+        self.directory = DatabaseDirectory.create_and_lock(path, 0)
+        self.generation = DatabaseFileGeneration.create_from_previous(self.directory, DATABASE)
         self.made: list[NewChunk] = []
-        self.writer = EntryWriter(1, origin(DATABASE), 0, lambda: 1)
+        self.writer = EntryWriter(1, initial_bookmark(DATABASE), 0, lambda: 1)
         self.file = PrimaryFile(self.generation, self.writer, self._take, extensions=WRITER_EXTENSIONS)
 
     def _take(self, made: Sequence[NewChunk]) -> None:
@@ -52,21 +52,21 @@ class Copy:
 
     def close(self) -> None:
         self.file.close()
-        self.directory.release()
+        self.directory.unlock()
 
     @property
     def image(self) -> bytes:
         """The database file alone, without its WAL."""
-        return self.generation.database.read_bytes()
+        return self.generation.database_path.read_bytes()
 
     def record(self) -> tuple[Bookmark, Bookmark | None]:
-        found = self.directory.read_record()
+        found = self.directory.read_file_metadata()
         assert found is not None
-        return found.applied, found.goal
+        return found.applied_position, found.goal
 
     def reader(self) -> Connection:
         """Another connection that holds a snapshot."""
-        reader = connect(str(self.generation.database), apsw.SQLITE_OPEN_READONLY)
+        reader = connect(str(self.generation.database_path), apsw.SQLITE_OPEN_READONLY)
         reader.execute("BEGIN; SELECT count(*) FROM t")
         return reader
 
@@ -85,7 +85,7 @@ def test_no_page_reaches_the_file_while_an_entry_is_not_committed(copy: Copy) ->
     size = copy.file.checkpoint(committed)
     assert size > 0
     assert copy.image == EMPTY_DATABASE
-    assert copy.record() == (origin(DATABASE), None)
+    assert copy.record() == (initial_bookmark(DATABASE), None)
 
 
 def test_another_entry_of_the_same_sequence_is_no_confirmation(copy: Copy) -> None:
@@ -111,7 +111,7 @@ def test_the_wal_begins_anew_after_a_checkpoint(copy: Copy) -> None:
     for _ in range(3):
         grown = [copy.file.run(_insert(), 5.0) and copy.file.wal_bytes for _ in range(5)]
         assert grown == sorted(grown)
-        assert copy.file.checkpoint(copy.writer.tail) == 0
+        assert copy.file.checkpoint(copy.writer.last_chunk_position) == 0
         copy.file.run(_insert(), 5.0)
         assert copy.file.wal_bytes <= grown[0]
 
@@ -147,7 +147,7 @@ def test_a_record_that_cannot_be_written_ends_the_checkpoint_before_it_begins(co
 
 def test_a_refusal_keeps_writes_from_running_and_lets_reads_run(copy: Copy) -> None:
     copy.write()
-    before = copy.writer.tail
+    before = copy.writer.last_chunk_position
     refusal = StorageFull("followers", "no room")
     assert copy.file.run(_insert(), 5.0, refusal).execution.error is refusal
     batch = Query(DATABASE, Mode.BATCH, (Statement("SELECT 1"), *_insert().statements), "", 5.0)
@@ -156,7 +156,7 @@ def test_a_refusal_keeps_writes_from_running_and_lets_reads_run(copy: Copy) -> N
         DATABASE, Mode.SCRIPT, (Statement("SELECT 1; INSERT INTO t VALUES (1); SELECT 2"),), "", 5.0
     )
     assert copy.file.run(script, 5.0, refusal).execution.error is refusal
-    assert copy.writer.tail == before
+    assert copy.writer.last_chunk_position == before
     read = Query(DATABASE, Mode.RUN, (Statement("SELECT count(*) FROM t"),), "", 5.0)
     assert copy.file.run(read, 5.0, refusal).execution.results[0].rows == [(1,)]
     assert copy.file.run(_insert(), 5.0).execution.error is None
@@ -167,18 +167,22 @@ def test_what_a_successor_finds_after_a_checkpoint_is_the_committed_file(copy: C
     copy.file.checkpoint(last)
     copy.write()
     copy.file.close()
-    copy.directory.release()
-    again = DatabaseDirectory.claim(copy.directory.path, 0)
-    generation = DatabaseGeneration.begin(again, DATABASE)
-    assert (generation.applied, generation.goal, generation.reset_reason) == (last, None, "")
-    assert not generation.database.with_name("database-wal").exists()
+    copy.directory.unlock()
+    again = DatabaseDirectory.create_and_lock(copy.directory.path, 0)
+    generation = DatabaseFileGeneration.create_from_previous(again, DATABASE)
+    assert (generation.applied_position, generation.replay_target_position, generation.reset_reason) == (
+        last,
+        None,
+        "",
+    )
+    assert not generation.database_path.with_name("database-wal").exists()
     copy.directory = again
 
 
 def test_a_goal_that_is_beyond_the_log_is_corruption(copy: Copy) -> None:
     last = copy.write()
     beyond = Bookmark(1, last.sequence + 5, last.history, bytes(12))
-    copy.generation.set_goal_position(beyond)
+    copy.generation.set_replay_target_position(beyond)
     with pytest.raises(Corrupt):
         copy.file.checkpoint(last)
     assert copy.image == EMPTY_DATABASE
@@ -194,7 +198,7 @@ def test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file
     next_one.file.snapshot()[0].close()
     next_one.write("INSERT INTO t VALUES ('not confirmed')")
     look = "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('SELECT * FROM t').fetchall(); c.close()"
-    subprocess.run([sys.executable, "-c", look, str(next_one.generation.database)], check=True)
+    subprocess.run([sys.executable, "-c", look, str(next_one.generation.database_path)], check=True)
     copied = b"not confirmed" in next_one.image
     next_one.close()
     assert not copied
@@ -203,7 +207,7 @@ def test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file
 def test_what_other_connections_read_is_covered_by_an_entry(copy: Copy) -> None:
     """Row k is written by entry k: whoever reads it must learn of that entry, or a later one."""
     copy.write("DELETE FROM t")
-    reader, found, ended = Engine.primary_reader(str(copy.file.database)), [0], threading.Event()
+    reader, found, ended = Engine.open_primary_reader(str(copy.file.database_path)), [0], threading.Event()
 
     def read() -> None:
         while not ended.is_set():
@@ -219,7 +223,7 @@ def test_what_other_connections_read_is_covered_by_an_entry(copy: Copy) -> None:
     thread = threading.Thread(target=read)
     thread.start()
     while len(set(found)) < 100:
-        whole.add(copy.write(f"INSERT INTO t VALUES ({copy.writer.tail.sequence + 1})"))
+        whole.add(copy.write(f"INSERT INTO t VALUES ({copy.writer.last_chunk_position.sequence + 1})"))
         assert min(found) == 0
     ended.set()
     thread.join()

@@ -20,14 +20,14 @@ from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
-from raylite.actors.features.files.load import open_immutable
+from raylite.actors.features.files.load import open_immutable_database
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileRecord
-from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
+from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMetadata
+from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.file import PrimaryFile
-from raylite.policies.bookmark import Bookmark, origin
-from raylite.policies.query import KEY_BYTES, Mode, Query, Statement
+from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Mode, Query, Statement
 
 DATABASE = "d0c"
 VFS_NAME = "numbered"
@@ -69,9 +69,9 @@ class _Directory(DatabaseDirectory):
 
     cut: Cut = staticmethod(_nothing)
 
-    def write_record(self, record: DatabaseFileRecord) -> None:
+    def write_file_metadata(self, record: DatabaseFileMetadata) -> None:
         self.cut(self.path / "record.new", record.encode(), 0)
-        super().write_record(record)
+        super().write_file_metadata(record)
 
     def write_idempotency_keys(self, certain: Bookmark, keys: IdempotencyKeys) -> None:
         self.cut(self.path / "keys", b"half of what was to be written", 0)
@@ -100,21 +100,21 @@ class Life:
     def __init__(self, path: Path) -> None:
         self._path = path
         self.left: list[Left] = []
-        self.entries: list[Entry] = [Entry(origin(DATABASE), (), EMPTY_DATABASE)]
-        self.committed = origin(DATABASE)
-        self._directory = _Directory.claim(path / "primary", 0)
-        generation = DatabaseGeneration.begin(self._directory, DATABASE)
+        self.entries: list[Entry] = [Entry(initial_bookmark(DATABASE), (), EMPTY_DATABASE)]
+        self.committed = initial_bookmark(DATABASE)
+        self._directory = _Directory.create_and_lock(path / "primary", 0)
+        generation = DatabaseFileGeneration.create_from_previous(self._directory, DATABASE)
         self._directory.cut = self.cut
         self._open: list[bytes] = []
-        self._writer = EntryWriter(1, origin(DATABASE), 0, lambda: 1)
+        self._writer = EntryWriter(1, initial_bookmark(DATABASE), 0, lambda: 1)
         self.file = PrimaryFile(generation, self._writer, self._take, extensions=WRITER_EXTENSIONS)
 
     @property
     def tail(self) -> Bookmark:
-        return self._writer.tail
+        return self._writer.last_chunk_position
 
     def write(self, sql: str = "INSERT INTO t VALUES (randomblob(9000))") -> None:
-        key = (self.tail.sequence + 1).to_bytes(KEY_BYTES)
+        key = (self.tail.sequence + 1).to_bytes(IDEMPOTENCY_KEY_BYTES)
         query = Query(DATABASE, Mode.RUN, (Statement(sql),), "", 5.0, key=key)
         assert self.file.run(query, 5.0).execution.error is None
 
@@ -136,7 +136,7 @@ class Life:
 
     def close(self) -> None:
         self.file.close()
-        self._directory.release()
+        self._directory.unlock()
 
     def _copied(self, what: str) -> Path:
         path = self._path / f"left-{len(self.left)}"
@@ -146,9 +146,9 @@ class Life:
 
     def _take(self, made: Sequence[NewChunk]) -> None:
         for one in made:
-            source = one.source
-            self._open.append(source if isinstance(source, bytes) else source.load())
-            if one.last:
+            source = one.data_source
+            self._open.append(source if isinstance(source, bytes) else source.read_and_encode())
+            if one.is_last_in_entry:
                 image = applied(self.entries[-1].image, self._open)
                 self.entries.append(Entry(one.position, tuple(self._open), image))
                 self._open = []
@@ -176,9 +176,9 @@ def applied(image: bytes, encoded: Sequence[bytes]) -> bytes:
     """The pages of an entry over those before it, by the plainest means."""
     for one in encoded:
         header, pages = decode_pages(one)
-        size = header.database_pages * PAGE_SIZE
+        size = header.database_page_count * PAGE_SIZE
         new = bytearray(image.ljust(size, b"\0")[: size or None])
-        for number, content in zip(pages.numbers, pages.contents, strict=True):
+        for number, content in zip(pages.page_numbers, pages.contents, strict=True):
             new[(number - 1) * PAGE_SIZE : number * PAGE_SIZE] = content
         image = bytes(new)
     return image
@@ -193,7 +193,7 @@ def checkpoints(life: Life) -> None:
     life.confirm()
     assert life.file.checkpoint(life.committed) == 0
     life.write()
-    reader = connect(str(life.file.database), apsw.SQLITE_OPEN_READONLY)
+    reader = connect(str(life.file.database_path), apsw.SQLITE_OPEN_READONLY)
     reader.execute("BEGIN; SELECT count(*) FROM t")
     life.write("UPDATE t SET a = randomblob(6000)")
     life.confirm()
@@ -220,56 +220,61 @@ def restore(life: Life, path: Path) -> None:
     life.write("UPDATE t SET a = randomblob(20000)")
     life.confirm()
     path.write_bytes(life.entries[3].image)
-    before, ran = life.file.replace(open_immutable(path))
+    before, ran = life.file.replace_content(open_immutable_database(path))
     assert ran.wrote_entry
     assert before == life.committed
     assert life.file.checkpoint(life.committed) > 0
     life.confirm()
     assert life.file.checkpoint(life.committed) == 0
     path.write_bytes(life.entries[-2].image)
-    life.file.replace(open_immutable(path))
+    life.file.replace_content(open_immutable_database(path))
     life.confirm()
     assert life.file.checkpoint(life.committed) == 0
 
 
-def recovered(left: Left, entries: Sequence[Entry]) -> DatabaseGeneration:
+def recovered(left: Left, entries: Sequence[Entry]) -> DatabaseFileGeneration:
     """The next primary's file, at what was confirmed."""
-    directory = DatabaseDirectory.claim(left.path, 0)
-    generation = DatabaseGeneration.begin(directory, DATABASE)
-    assert max(generation.applied, generation.goal or generation.applied) <= left.committed, left.before
+    directory = DatabaseDirectory.create_and_lock(left.path, 0)
+    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    assert (
+        max(generation.applied_position, generation.replay_target_position or generation.applied_position)
+        <= left.committed
+    ), left.before
     if generation.reset_reason:
         assert left.before.startswith("half of database at"), left.before
         assert "not a positive multiple of the page size" in generation.reset_reason, (
             "a file that ends inside a page is made anew from the log"
         )
-    elif generation.goal is None:
-        certain = next(one for one in entries if one.position == generation.applied)
-        assert generation.database.read_bytes() == certain.image, (
+    elif generation.replay_target_position is None:
+        certain = next(one for one in entries if one.position == generation.applied_position)
+        assert generation.database_path.read_bytes() == certain.image, (
             f"{left.before}: nobody says it is half done"
         )
     with DatabaseFileReplay(generation, left.committed) as replay:
         for entry in entries:
-            if generation.applied.sequence < entry.position.sequence <= left.committed.sequence:
+            if generation.applied_position.sequence < entry.position.sequence <= left.committed.sequence:
                 for one in entry.encoded:
-                    replay.write(one)
-    directory.release()
+                    replay.apply_chunk(one)
+    directory.unlock()
     return generation
 
 
 def check(left: Left, entries: Sequence[Entry]) -> None:
     generation = recovered(left, entries)
     expected = next(one for one in entries if one.position == left.committed)
-    assert generation.database.read_bytes() == expected.image, left.before
+    assert generation.database_path.read_bytes() == expected.image, left.before
     for entry in entries[1:]:
         sequence = entry.position.sequence
-        known = generation.keys.outcome(sequence.to_bytes(KEY_BYTES)) is not None
+        known = generation.idempotency_keys.find_outcome(sequence.to_bytes(IDEMPOTENCY_KEY_BYTES)) is not None
         written = any(key_of(one) for one in entry.encoded) and sequence <= left.committed.sequence
         assert known <= written, "what is not in the log is not remembered"
-        assert known or not written or generation.keys.may_have_evicted_since(sequence - 1), left.before
+        assert known or not written or generation.idempotency_keys.may_have_evicted_since(sequence - 1), (
+            left.before
+        )
 
 
 def key_of(encoded: bytes) -> bytes:
-    return decode_pages(encoded)[0].extra
+    return decode_pages(encoded)[0].extra_data
 
 
 @pytest.mark.parametrize("what", ["checkpoints", "restore"])

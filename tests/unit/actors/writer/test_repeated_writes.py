@@ -9,22 +9,22 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.core.chunk import EntryKind, decode_header, encoded_outcomes_of
+from raylite.actors.core.chunk import EntryKind, decode_header, encoded_write_outcomes
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
+from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, origin
+from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, KeyForgotten, OutcomeNotKept, StatementError, StorageFull
-from raylite.policies.query import KEY_BYTES, Mode, Query, Statement, Value
+from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Mode, Query, Statement, Value
 
 DATABASE = "d0c"
-KEY, OTHER = b"k" * KEY_BYTES, b"o" * KEY_BYTES
+KEY, OTHER = b"k" * IDEMPOTENCY_KEY_BYTES, b"o" * IDEMPOTENCY_KEY_BYTES
 INSERT = "INSERT INTO t VALUES (7) RETURNING a * 2 AS b"
 
 
@@ -34,29 +34,33 @@ class Primary:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.encoded: list[bytes] = []
-        self.tail = origin(DATABASE)
+        self.tail = initial_bookmark(DATABASE)
         self.start()
 
     def start(self) -> None:
         """A process of the next epoch, at the end of the log."""
-        self.directory = DatabaseDirectory.claim(self.path, 0)
-        generation = DatabaseGeneration.begin(self.directory, DATABASE)
-        if generation.applied != self.tail:
+        self.directory = DatabaseDirectory.create_and_lock(self.path, 0)
+        generation = DatabaseFileGeneration.create_from_previous(self.directory, DATABASE)
+        if generation.applied_position != self.tail:
             with DatabaseFileReplay(generation, self.tail) as replay:
                 for one in self.encoded:
-                    if decode_header(one)[0].sequence > generation.applied.sequence:
-                        replay.write(one)
+                    if decode_header(one)[0].sequence > generation.applied_position.sequence:
+                        replay.apply_chunk(one)
         self.writer = EntryWriter(self.tail.epoch + 1, self.tail, 0, lambda: 1)
         self.file = PrimaryFile(generation, self.writer, self._take, extensions=WRITER_EXTENSIONS)
 
     def _take(self, made: Sequence[NewChunk]) -> None:
         for one in made:
-            self.encoded.append(one.source.load() if isinstance(one.source, WalChunk) else one.source)
+            self.encoded.append(
+                one.data_source.read_and_encode()
+                if isinstance(one.data_source, WalChunk)
+                else one.data_source
+            )
             self.tail = one.position
 
     def kill(self) -> None:
         self.file.close()
-        self.directory.release()
+        self.directory.unlock()
 
     def query(
         self, *sql: str, key: bytes = KEY, repeated: bool = False, since: Bookmark | None = None
@@ -80,7 +84,7 @@ class Primary:
 @pytest.fixture
 def primary(tmp_path: Path) -> Iterator[Primary]:
     made = Primary(tmp_path / "primary")
-    made.run("CREATE TABLE t (a UNIQUE ON CONFLICT ABORT)", key=b"c" * KEY_BYTES)
+    made.run("CREATE TABLE t (a UNIQUE ON CONFLICT ABORT)", key=b"c" * IDEMPOTENCY_KEY_BYTES)
     yield made
     made.kill()
 
@@ -146,7 +150,7 @@ def test_an_attempt_runs_only_if_nothing_behind_what_was_seen_is_forgotten(
     monkeypatch.setattr(primary.file, "_keys", IdempotencyKeys(seen.sequence, max_keys=2))
     assert primary.run(INSERT, repeated=True, since=seen).execution.error is None
     for n in range(3):
-        primary.run(f"INSERT INTO t VALUES ({n})", key=n.to_bytes(KEY_BYTES), since=primary.tail)
+        primary.run(f"INSERT INTO t VALUES ({n})", key=n.to_bytes(IDEMPOTENCY_KEY_BYTES), since=primary.tail)
     ran = primary.run(INSERT, repeated=repeated, since=seen)
     assert isinstance(ran.execution.error, KeyForgotten)
     assert not ran.wrote_entry
@@ -154,7 +158,9 @@ def test_an_attempt_runs_only_if_nothing_behind_what_was_seen_is_forgotten(
     assert primary.count() == 5
 
 
-@pytest.mark.parametrize("since", ["", "no bookmark", str(msgspec.structs.replace(origin("x"), sequence=99))])
+@pytest.mark.parametrize(
+    "since", ["", "no bookmark", str(msgspec.structs.replace(initial_bookmark("x"), sequence=99))]
+)
 def test_what_is_no_place_of_this_log_counts_as_nothing_seen(primary: Primary, since: str) -> None:
     primary.file.checkpoint(primary.tail)
     primary.kill()
@@ -212,13 +218,14 @@ def test_large_rows_are_not_kept_but_that_it_took_effect_is(primary: Primary) ->
     again = primary.run(sql, repeated=True)
     assert isinstance(again.execution.error, OutcomeNotKept)
     assert primary.count() == 1
-    assert len(encoded_outcomes_of(decode_header(primary.encoded[-1])[0])) < 200
+    assert len(encoded_write_outcomes(decode_header(primary.encoded[-1])[0])) < 200
 
 
 def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary) -> None:
     before = len(primary.encoded)
     queries = [
-        primary.query(f"INSERT INTO t VALUES ({n}) RETURNING a", key=bytes([n]) * KEY_BYTES) for n in range(9)
+        primary.query(f"INSERT INTO t VALUES ({n}) RETURNING a", key=bytes([n]) * IDEMPOTENCY_KEY_BYTES)
+        for n in range(9)
     ]
     ran = primary.file.commit_group([*queries, primary.query("SELECT 1", key=OTHER)], 5.0)
     assert len(primary.encoded) == before + 1
@@ -232,7 +239,7 @@ def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary
         primary.start()
     assert primary.count() == 9
     primary.run(
-        "DELETE FROM t", key=b"d" * KEY_BYTES
+        "DELETE FROM t", key=b"d" * IDEMPOTENCY_KEY_BYTES
     )  # now nothing but its key keeps one from being run again
     entries = len(primary.encoded)
     for query, first in zip(queries, ran, strict=False):
@@ -248,7 +255,7 @@ def test_a_write_that_may_have_been_forgotten_holds_up_none_that_come_with_it(pr
     (primary.path / "keys").unlink()
     primary.start()
     late = primary.query("INSERT INTO t VALUES (7)", key=OTHER)
-    now = primary.query("INSERT INTO t VALUES (8)", key=b"n" * KEY_BYTES, since=primary.tail)
+    now = primary.query("INSERT INTO t VALUES (8)", key=b"n" * IDEMPOTENCY_KEY_BYTES, since=primary.tail)
     entries = len(primary.encoded)
     told, ran = primary.file.commit_group([late, now], 5.0)
     assert isinstance(told.execution.error, KeyForgotten)
@@ -263,11 +270,11 @@ def test_a_large_transaction_is_one_write_with_one_key(primary: Primary) -> None
     primary.run(f"{numbers} INSERT INTO t SELECT randomblob(9000) FROM n")
     chunks = [decode_header(one)[0] for one in primary.encoded[1:]]
     assert len(chunks) > 2
-    assert [bool(encoded_outcomes_of(one)) for one in chunks] == [False] * (len(chunks) - 1) + [True]
+    assert [bool(encoded_write_outcomes(one)) for one in chunks] == [False] * (len(chunks) - 1) + [True]
 
 
 def test_an_outcome_has_every_kind_of_value_and_error() -> None:
-    failed = Execution([], True, StatementError("near FRM: syntax error", 1, 7))
+    failed = ExecutionResult([], True, StatementError("near FRM: syntax error", 1, 7))
     found = decode_outcome(encode_outcome(failed))
     assert found.error is not None
     assert found.error.args == ("near FRM: syntax error", 1, 7)
@@ -280,7 +287,7 @@ def test_a_restored_file_begins_with_the_keys_that_it_was_given(primary: Primary
     primary.run(INSERT)
     primary.file.checkpoint(primary.tail)
     shutil.copytree(primary.path, tmp_path / "other")
-    other = DatabaseDirectory.claim(tmp_path / "other", 0)
-    assert other.read_idempotency_keys(primary.tail).outcome(KEY) is not None
-    assert other.read_idempotency_keys(origin(DATABASE)).outcome(KEY) is None
-    other.release()
+    other = DatabaseDirectory.create_and_lock(tmp_path / "other", 0)
+    assert other.read_idempotency_keys(primary.tail).find_outcome(KEY) is not None
+    assert other.read_idempotency_keys(initial_bookmark(DATABASE)).find_outcome(KEY) is None
+    other.unlock()

@@ -37,10 +37,12 @@ class Image:
     def bytes(self) -> bytes:
         for commit in self._primary.commits[self._taken :]:
             entry = self._primary.entries[self._taken]
-            assert [page for page, _ in commit.pages] == sorted({page for page, _ in commit.pages})
+            assert [page for page, _ in commit.page_frames] == sorted(
+                {page for page, _ in commit.page_frames}
+            )
             for number, content in pages_of(entry.encoded):
                 self.pages[number] = content
-            self.size = commit.database_pages
+            self.size = commit.database_page_count
             self._taken += 1
         return b"".join(self.pages[number] for number in range(1, self.size + 1))
 
@@ -49,7 +51,7 @@ def pages_of(encoded: Sequence[bytes]) -> list[tuple[int, bytes]]:
     found: list[tuple[int, bytes]] = []
     for one in encoded:
         _, pages = decode_pages(one)
-        found += [(n, bytes(c)) for n, c in zip(pages.numbers, pages.contents, strict=True)]
+        found += [(n, bytes(c)) for n, c in zip(pages.page_numbers, pages.contents, strict=True)]
     return found
 
 
@@ -57,22 +59,22 @@ def test_a_commit_has_each_page_once_in_ascending_order(primary: Primary) -> Non
     primary.run("CREATE TABLE t (x)")
     primary.run("INSERT INTO t VALUES (randomblob(100000))")
     commit = primary.commits[-1]
-    numbers = [page for page, _ in commit.pages]
+    numbers = [page for page, _ in commit.page_frames]
     assert numbers == sorted(set(numbers))
     assert commit.page_size == PAGE_SIZE
-    assert commit.database_pages == numbers[-1]
+    assert commit.database_page_count == numbers[-1]
 
 
 def test_the_wal_is_read_from_its_start_after_sqlite_restarted_it(primary: Primary) -> None:
     primary.run("CREATE TABLE t (x)")
-    first = primary.reader.generation
-    frames_before = primary.commits[-1].pages[-1][1]
+    first = primary.reader.wal_salts
+    frames_before = primary.commits[-1].page_frames[-1][1]
     primary.checkpoint()
-    assert primary.reader.size == 0
+    assert primary.reader.used_wal_bytes == 0
     primary.run("INSERT INTO t VALUES (randomblob(40000))")
-    assert primary.reader.generation != first
-    assert len(primary.commits[-1].pages) > frames_before, "a larger count than before the restart"
-    assert min(frame for _, frame in primary.commits[-1].pages) == 1
+    assert primary.reader.wal_salts != first
+    assert len(primary.commits[-1].page_frames) > frames_before, "a larger count than before the restart"
+    assert min(frame for _, frame in primary.commits[-1].page_frames) == 1
     primary.checkpoint()
     assert Image(primary).bytes() == primary.path.read_bytes()
 
@@ -81,7 +83,9 @@ def test_frames_of_rolled_back_transactions_are_not_taken(tmp_path: Path) -> Non
     primary = Primary(tmp_path, cache_pages=3)
     primary.run("CREATE TABLE t (x)")
     primary.connection.execute("BEGIN; INSERT INTO t VALUES (randomblob(60000)); ROLLBACK")
-    assert (tmp_path / "primary.db-wal").stat().st_size > primary.reader.size, "the pages were spilled"
+    assert (tmp_path / "primary.db-wal").stat().st_size > primary.reader.used_wal_bytes, (
+        "the pages were spilled"
+    )
     primary.run("INSERT INTO t VALUES ('kept')")
     primary.connection.execute(
         "BEGIN; INSERT INTO t VALUES (1); SAVEPOINT s; INSERT INTO t VALUES (randomblob(60000));"
@@ -123,12 +127,12 @@ def test_pages_that_were_spilled_and_then_cut_off_are_not_taken(tmp_path: Path) 
     primary = Primary(tmp_path, cache_pages=3)
     primary.run("CREATE TABLE t (x)")
     primary.connection.execute("PRAGMA auto_vacuum=FULL; VACUUM")
-    before = primary.reader.size
+    before = primary.reader.used_wal_bytes
     primary.run("BEGIN; INSERT INTO t VALUES (randomblob(200000)); DELETE FROM t; COMMIT")
     commit = primary.commits[-1]
-    assert primary.reader.size - before > 200_000, "the pages were spilled"
-    assert commit.database_pages < 10
-    assert commit.pages[-1][0] <= commit.database_pages
+    assert primary.reader.used_wal_bytes - before > 200_000, "the pages were spilled"
+    assert commit.database_page_count < 10
+    assert commit.page_frames[-1][0] <= commit.database_page_count
     primary.checkpoint()
     assert Image(primary).bytes() == primary.path.read_bytes()
     primary.close()
@@ -139,22 +143,22 @@ def test_a_page_is_read_again_while_the_generation_lasts(primary: Primary) -> No
     primary.run("INSERT INTO t VALUES (randomblob(2000000))")
     commit, entry = primary.commits[-1], primary.entries[-1]
     primary.run("INSERT INTO t VALUES (1)")
-    assert primary.reader.generation == commit.generation
-    again = [(page, primary.reader.read(frame)) for page, frame in commit.pages]
+    assert primary.reader.wal_salts == commit.wal_salts
+    again = [(page, primary.reader.read_page(frame)) for page, frame in commit.page_frames]
     assert again == pages_of(entry.encoded)
 
 
 def test_a_count_at_which_no_commit_ends_is_refused(primary: Primary) -> None:
     primary.run("CREATE TABLE t (x)")
     primary.run("INSERT INTO t VALUES (randomblob(40000))")
-    last = primary.commits[-1].pages[-1][1]
+    last = primary.commits[-1].page_frames[-1][1]
     for frames in (last - 1, last, last + 1):
         reader = WalReader(primary.path.with_name("primary.db-wal"))
         with pytest.raises(Corrupt):
-            reader.commit(frames)
+            reader.read_commit(frames)
         reader.close()
     with pytest.raises(Corrupt):
-        primary.reader.commit(last)
+        primary.reader.read_commit(last)
 
 
 def test_closing_the_reader_drops_no_lock_of_sqlite(primary: Primary, tmp_path: Path) -> None:
@@ -162,7 +166,7 @@ def test_closing_the_reader_drops_no_lock_of_sqlite(primary: Primary, tmp_path: 
     primary.connection.execute("BEGIN IMMEDIATE")
     reader = WalReader(primary.path.with_name("primary.db-wal"))
     with pytest.raises(Corrupt):
-        reader.commit(1)
+        reader.read_commit(1)
     reader.close()
     locks = Path("/proc/locks").read_text()
     inode = primary.path.with_name("primary.db-shm").stat().st_ino

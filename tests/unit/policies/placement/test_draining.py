@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from raylite.policies.errors import InvalidName
-from raylite.policies.placement.draining import NodeNames, find_node, has_other_node
+from raylite.policies.placement.draining import NodeIdentifiers, find_node, has_usable_node_after_drain
 from raylite.policies.system import Node
 
 NODES = [
-    NodeNames("ab12", "10.0.0.1", "Head"),
-    NodeNames("ab34", "10.0.0.2", "db"),
-    NodeNames("db56", "10.0.0.3", "twin"),
-    NodeNames("cd78", "10.0.0.3", "twin"),
-    NodeNames("ee90", "10.0.0.2", "db", alive=False),
+    NodeIdentifiers("ab12", "10.0.0.1", "Head"),
+    NodeIdentifiers("ab34", "10.0.0.2", "db"),
+    NodeIdentifiers("db56", "10.0.0.3", "twin"),
+    NodeIdentifiers("cd78", "10.0.0.3", "twin"),
+    NodeIdentifiers("ee90", "10.0.0.2", "db", alive=False),
 ]
 
 
@@ -43,12 +43,18 @@ def test_unknown_or_ambiguous_node_is_refused(text, reason):
 
 @pytest.mark.parametrize(
     ("other", "is_enough"),
-    [(Node("b", "r"), True), (Node("b", "r", draining=True), False), (Node("b", "r", storage=False), False)],
+    [
+        (Node("b", "r"), True),
+        (Node("b", "r", draining=True), False),
+        (Node("b", "r", storage_label=False), False),
+    ],
 )
 @pytest.mark.parametrize("held", [("a",), ("a", "b")])
 def test_other_node_must_be_one_that_raylite_may_use(other, is_enough, held):
-    assert has_other_node([Node("a", "r"), other], held, ("a",)) is is_enough
+    assert has_usable_node_after_drain([Node("a", "r"), other], held, ("a",)) is is_enough
 
 
 def test_unlabelled_node_is_no_substitute_for_the_last_labelled_one():
-    assert not has_other_node([Node("a", "r", storage=True), Node("b", "r")], ("a",), ("a",))
+    assert not has_usable_node_after_drain(
+        [Node("a", "r", storage_label=True), Node("b", "r")], ("a",), ("a",)
+    )

@@ -14,27 +14,27 @@ from raylite.policies.errors import InvalidName
 from raylite.policies.limits import FOLLOWER_NODES
 from raylite.policies.placement.followers import (
     choose_followers,
+    choose_primary_region,
     crowded,
     node_of,
     place_followers,
-    primary_region,
     region_of,
-    tolerated_losses,
-    tolerated_nodes,
+    tolerated_domain_losses,
+    tolerated_node_losses,
     zone_of,
 )
 from raylite.policies.quorum import majority
 from raylite.policies.regions import Regions
-from raylite.policies.system import FollowerSite, Node
+from raylite.policies.system import FollowerLocation, Node
 
 _PLAIN = Regions()
 
 
-def _sites(*nodes: str) -> list[FollowerSite]:
+def _sites(*nodes: str) -> list[FollowerLocation]:
     """One follower for each "region/zone/node", numbered."""
     parts = [node.split("/") for node in nodes]
     return [
-        FollowerSite(f"follower:{number}", "/".join(part), part[0], part[1])
+        FollowerLocation(f"follower:{number}", "/".join(part), part[0], part[1])
         for number, part in enumerate(parts)
     ]
 
@@ -43,11 +43,13 @@ _NODES = st.tuples(st.sampled_from(["enam", "weur", "rack-7"]), st.sampled_from(
 _SITES = st.lists(_NODES, max_size=9).map(lambda nodes: _sites(*("/".join(node) for node in nodes)))
 
 
-def _spread(sites: Sequence[FollowerSite]) -> tuple[int, int, int]:
+def _spread(sites: Sequence[FollowerLocation]) -> tuple[int, int, int]:
     return len(set(map(node_of, sites))), len(set(map(zone_of, sites))), len(set(map(region_of, sites)))
 
 
-def _chosen(sites: Sequence[FollowerSite], database: str = "db", near: str = "enam") -> list[FollowerSite]:
+def _chosen(
+    sites: Sequence[FollowerLocation], database: str = "db", near: str = "enam"
+) -> list[FollowerLocation]:
     names = choose_followers(database, sites, near, _PLAIN)
     by_name = {site.follower: site for site in sites}
     return [by_name[name] for name in names]
@@ -57,34 +59,34 @@ def _chosen(sites: Sequence[FollowerSite], database: str = "db", near: str = "en
 
 
 def test_a_primary_goes_where_its_hint_says() -> None:
-    assert primary_region("weur", "enam", ["enam", "weur"], _PLAIN) == "weur"
+    assert choose_primary_region("weur", "enam", ["enam", "weur"], _PLAIN) == "weur"
 
 
 def test_a_hint_without_nodes_means_the_nearest_region_that_has_some() -> None:
-    assert primary_region("eeur", "enam", ["enam", "weur"], _PLAIN) == "weur"
+    assert choose_primary_region("eeur", "enam", ["enam", "weur"], _PLAIN) == "weur"
 
 
 def test_without_a_hint_a_primary_is_near_whoever_created_it() -> None:
-    assert primary_region(None, "enam", ["enam", "weur"], _PLAIN) == "enam"
-    assert primary_region(None, "oc", ["apac", "weur"], _PLAIN) == "apac"
+    assert choose_primary_region(None, "enam", ["enam", "weur"], _PLAIN) == "enam"
+    assert choose_primary_region(None, "oc", ["apac", "weur"], _PLAIN) == "apac"
 
 
 def test_a_hint_with_no_region_near_it_leaves_it_to_the_creator() -> None:
-    assert primary_region("weur", "rack-7", ["rack-7"], _PLAIN) == "rack-7"
+    assert choose_primary_region("weur", "rack-7", ["rack-7"], _PLAIN) == "rack-7"
 
 
 def test_a_creator_from_an_unknown_place_leaves_the_region_open() -> None:
-    assert primary_region(None, "rack-7", ["enam"], _PLAIN) is None
-    assert primary_region(None, "enam", [], _PLAIN) is None
+    assert choose_primary_region(None, "rack-7", ["enam"], _PLAIN) is None
+    assert choose_primary_region(None, "enam", [], _PLAIN) is None
 
 
 def test_a_hint_that_is_no_region_is_refused_and_those_that_are_are_named() -> None:
     with pytest.raises(InvalidName, match=r"enam.*rack-7"):
-        primary_region("mars", "enam", ["rack-7"], _PLAIN)
+        choose_primary_region("mars", "enam", ["rack-7"], _PLAIN)
 
 
 def test_a_label_of_a_node_is_a_hint_too() -> None:
-    assert primary_region("rack-7", "enam", ["enam", "rack-7"], _PLAIN) == "rack-7"
+    assert choose_primary_region("rack-7", "enam", ["enam", "rack-7"], _PLAIN) == "rack-7"
 
 
 # The followers
@@ -129,7 +131,7 @@ def test_databases_spread_over_followers() -> None:
 
 @given(_SITES, st.data())
 def test_the_choice_depends_on_no_order_and_names_nobody_twice(
-    sites: list[FollowerSite], data: st.DataObject
+    sites: list[FollowerLocation], data: st.DataObject
 ) -> None:
     shuffled = data.draw(st.permutations(sites))
     names = choose_followers("db", sites, "enam", _PLAIN)
@@ -140,7 +142,7 @@ def test_the_choice_depends_on_no_order_and_names_nobody_twice(
 @settings(max_examples=50)
 @given(_SITES)
 def test_no_other_choice_uses_more_nodes_or_as_many_with_more_zones_and_regions(
-    sites: list[FollowerSite],
+    sites: list[FollowerLocation],
 ) -> None:
     chosen = _chosen(sites)
     every = combinations(sites, len(chosen))
@@ -166,7 +168,7 @@ def test_followers_leave_a_node_that_has_more_of_them_than_others_need() -> None
 
 @given(_SITES, st.data())
 def test_once_they_have_moved_no_choice_of_the_same_followers_is_better_and_none_moves_again(
-    sites: list[FollowerSite], data: st.DataObject
+    sites: list[FollowerLocation], data: st.DataObject
 ) -> None:
     members = data.draw(st.permutations(sites))[:5]
     moved = crowded("db", sites, [one.follower for one in members], "enam", _PLAIN)
@@ -197,21 +199,23 @@ def test_once_they_have_moved_no_choice_of_the_same_followers_is_better_and_none
     ],
 )
 def test_how_many_nodes_may_be_lost_is_told_honestly(nodes: str, tolerated: int) -> None:
-    assert tolerated_nodes(_sites(*(f"enam/a/{node}" for node in nodes))) == tolerated
+    assert tolerated_node_losses(_sites(*(f"enam/a/{node}" for node in nodes))) == tolerated
 
 
 def test_zones_and_regions_are_counted_the_same_way() -> None:
     sites = _sites("enam/a/1", "enam/b/1", "weur/a/1", "weur/b/1", "apac/a/1")
-    assert [tolerated_losses(sites, domain) for domain in (node_of, zone_of, region_of)] == [2, 2, 1]
+    assert [tolerated_domain_losses(sites, domain) for domain in (node_of, zone_of, region_of)] == [2, 2, 1]
 
 
 def test_zones_of_the_same_name_in_two_regions_are_two() -> None:
-    assert zone_of(FollowerSite("f", "n", "enam", "a")) != zone_of(FollowerSite("f", "n", "weur", "a"))
+    assert zone_of(FollowerLocation("f", "n", "enam", "a")) != zone_of(
+        FollowerLocation("f", "n", "weur", "a")
+    )
 
 
 @given(_SITES, st.sampled_from([node_of, zone_of, region_of]))
 def test_as_many_domains_may_be_lost_as_leave_a_quorum_whichever_they_are(
-    sites: list[FollowerSite], domain: Callable[[FollowerSite], tuple[str, ...]]
+    sites: list[FollowerLocation], domain: Callable[[FollowerLocation], tuple[str, ...]]
 ) -> None:
     domains = set(map(domain, sites))
 
@@ -220,7 +224,7 @@ def test_as_many_domains_may_be_lost_as_leave_a_quorum_whichever_they_are(
         return all(rest >= majority(len(sites)) for rest in rests)
 
     honest = max((count for count in range(len(domains) + 1) if survives(count)), default=0)
-    assert tolerated_losses(sites, domain) == honest
+    assert tolerated_domain_losses(sites, domain) == honest
 
 
 # Follower actors
@@ -228,7 +232,7 @@ def test_as_many_domains_may_be_lost_as_leave_a_quorum_whichever_they_are(
 
 def test_a_lost_follower_counts_against_what_may_still_be_lost() -> None:
     sites = _sites("enam/a/1", "enam/a/2", "weur/a/1", "weur/a/2", "apac/a/1")
-    assert [tolerated_nodes(sites[:left], 5) for left in (5, 4, 3, 2, 0)] == [2, 1, 0, 0, 0]
+    assert [tolerated_node_losses(sites[:left], 5) for left in (5, 4, 3, 2, 0)] == [2, 1, 0, 0, 0]
 
 
 def test_new_followers_go_to_nodes_zones_and_regions_that_have_fewest() -> None:

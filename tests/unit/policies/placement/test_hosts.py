@@ -9,9 +9,9 @@ from raylite.policies.placement.hosts import (
     HostLoad,
     choose_host,
     choose_host_for_wake,
+    choose_node_for_host,
     effective_placement_mode,
-    needs_host,
-    node_for_host,
+    needs_another_host,
 )
 
 
@@ -24,17 +24,22 @@ def test_own_placement_overrides_the_systems(own, system, expected):
 
 
 def test_further_host_starts_ahead_for_primaries_only():
-    assert needs_host([], for_primary=False)
-    assert not needs_host([HostLoad("a", "n", 63, 1000)], for_primary=True)
-    assert needs_host([HostLoad("a", "n", 64, 1000)], for_primary=True)
-    assert not needs_host([HostLoad("a", "n", 999, 1000)], for_primary=False)
-    assert not needs_host([HostLoad("a", "n", 64, 1000), HostLoad("starting", "n", 0, 0)], for_primary=True)
+    assert needs_another_host([], for_primary=False)
+    assert not needs_another_host([HostLoad("a", "n", 63, 1000)], for_primary=True)
+    assert needs_another_host([HostLoad("a", "n", 64, 1000)], for_primary=True)
+    assert not needs_another_host([HostLoad("a", "n", 999, 1000)], for_primary=False)
+    assert not needs_another_host(
+        [HostLoad("a", "n", 64, 1000), HostLoad("starting", "n", 0, 0)], for_primary=True
+    )
 
 
 def test_hosts_and_guests_spread():
     hosts = [HostLoad("a", "1", 5, 8), HostLoad("b", "2", 3, 8), HostLoad("c", "1", 1, 1)]
     assert (choose_host(hosts), choose_host(hosts, "1"), choose_host(hosts[2:])) == ("b", "a", "")
-    assert (node_for_host(hosts, ["1", "2"], 2), node_for_host(hosts, ["1", "2"], 1)) == ("2", None)
+    assert (choose_node_for_host(hosts, ["1", "2"], 2), choose_node_for_host(hosts, ["1", "2"], 1)) == (
+        "2",
+        None,
+    )
 
 
 @pytest.mark.parametrize(("guests", "expected"), [(110, "old"), (111, "new")])
@@ -47,8 +52,8 @@ def test_wake_prefers_the_last_node_unless_it_is_much_fuller(guests, expected):
 def test_only_sustained_load_makes_a_candidate(rate, step, expected):
     busy = promotion.BusyDatabases()
     for now in range(0, 41, step):
-        busy.observe([("primary:a", rate)], now)
-    assert [name for name, _ in busy.candidates(40)] == expected
+        busy.record_query_rates([("primary:a", rate)], now)
+    assert [name for name, _ in busy.promotion_candidates(40)] == expected
 
 
 def test_only_a_much_less_busy_database_is_displaced():

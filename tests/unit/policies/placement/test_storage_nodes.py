@@ -8,20 +8,20 @@ import pytest
 
 from raylite.policies.limits import FOLLOWER_NODES
 from raylite.policies.placement.followers import choose_followers, crowded, place_followers
-from raylite.policies.placement.hosts import HostLoad, node_for_host
+from raylite.policies.placement.hosts import HostLoad, choose_node_for_host
 from raylite.policies.placement.node_report import describe_nodes
 from raylite.policies.placement.storage_nodes import (
-    FULL_GROWTH,
-    NodeGrowth,
-    next_goal,
-    nodes_to_take,
+    ALL_USEFUL_NODES,
+    ExtraNodeRequest,
+    nodes_for_new_followers,
     ranked_node_groups,
     serving_nodes,
+    updated_node_goal,
     usable_nodes,
 )
 from raylite.policies.regions import Regions
-from raylite.policies.system import NO_REGION, FollowerSite, Node, NodeGoal, NodeSuitability
-from raylite.router.cli.status.node_lines import node_lines
+from raylite.policies.system import NO_REGION, FollowerLocation, Node, NodeSuitability, StorageNodeGoal
+from raylite.router.cli.status.node_lines import format_node_report
 
 
 def node(name, region="enam", **traits):
@@ -37,7 +37,7 @@ def ids(nodes):
 
 
 HEAD, SPOT, GPU = node("head", head=True), node("spot", spot=True), node("gpu", gpu=True)
-EXCLUDED, DRAINING = node("excluded", storage=False), node("draining", draining=True)
+EXCLUDED, DRAINING = node("excluded", storage_label=False), node("draining", draining=True)
 
 
 @pytest.mark.parametrize(
@@ -48,8 +48,8 @@ EXCLUDED, DRAINING = node("excluded", storage=False), node("draining", draining=
         ([SPOT, EXCLUDED, DRAINING], ["spot"]),
         ([EXCLUDED, DRAINING], []),
         ([node("head", head=True, gpu=True), node("a")], ["head", "a"]),
-        ([HEAD, node("a", storage=True, spot=True)], ["a"]),
-        ([HEAD, node("a", storage=True, draining=True)], []),
+        ([HEAD, node("a", storage_label=True, spot=True)], ["a"]),
+        ([HEAD, node("a", storage_label=True, draining=True)], []),
     ],
 )
 def test_usable_nodes_are_the_labelled_ones_or_the_best_kind(nodes, usable):
@@ -57,13 +57,13 @@ def test_usable_nodes_are_the_labelled_ones_or_the_best_kind(nodes, usable):
 
 
 def test_every_labelled_node_is_taken_up_to_the_limit():
-    assert len(nodes_to_take([HEAD, *workers(7, storage=True)], ())) == 7
-    assert len(nodes_to_take(workers(FOLLOWER_NODES + 1, storage=True), ())) == FOLLOWER_NODES
+    assert len(nodes_for_new_followers([HEAD, *workers(7, storage_label=True)], ())) == 7
+    assert len(nodes_for_new_followers(workers(FOLLOWER_NODES + 1, storage_label=True), ())) == FOLLOWER_NODES
 
 
 def test_head_is_left_out_only_if_that_costs_nothing():
-    assert "head" not in ids(nodes_to_take([HEAD, *workers(5)], (), growth=FULL_GROWTH))
-    taken = nodes_to_take([*workers(5, autoscaled=True), HEAD], (), growth=FULL_GROWTH)
+    assert "head" not in ids(nodes_for_new_followers([HEAD, *workers(5)], (), growth=ALL_USEFUL_NODES))
+    taken = nodes_for_new_followers([*workers(5, autoscaled=True), HEAD], (), growth=ALL_USEFUL_NODES)
     assert ids(taken) == ["head", "w0", "w1", "w2", "w3"]
 
 
@@ -75,38 +75,45 @@ def test_head_has_a_minority_of_the_followers(count, on_head):
 
 def test_five_nodes_are_spread_over_zones_and_every_region_gets_one():
     zoned = [node(f"{zone}{number}", zone=zone) for zone in "abc" for number in range(4)]
-    assert Counter(one.zone for one in nodes_to_take(zoned, (), growth=FULL_GROWTH)) == {
+    assert Counter(one.zone for one in nodes_for_new_followers(zoned, (), growth=ALL_USEFUL_NODES)) == {
         "a": 2,
         "b": 2,
         "c": 1,
     }
     spread = [node(f"{region}{number}", region) for region in "abcdefg" for number in range(2)]
-    taken = nodes_to_take(spread, (), growth=FULL_GROWTH)
+    taken = nodes_for_new_followers(spread, (), growth=ALL_USEFUL_NODES)
     assert [one.region for one in taken] == list("abcdefg")
-    assert next_goal(spread, ids(taken)).count == 7
+    assert updated_node_goal(spread, ids(taken)).count == 7
 
 
 @pytest.mark.parametrize(
     ("newcomer", "growth", "is_taken"),
     [
-        (node("new"), NodeGrowth(), False),
-        (node("new", NO_REGION), NodeGrowth(), False),
-        (node("new", "weur"), NodeGrowth(), True),
-        (node("new", "weur", autoscaled=True), NodeGrowth(), False),
-        (node("new", "weur", autoscaled=True), NodeGrowth(regions=("weur",)), True),
-        (node("new", "weur", spot=True), NodeGrowth(regions=("weur",)), False),
-        (node("new", autoscaled=True), FULL_GROWTH, True),
-        (node("new", gpu=True), FULL_GROWTH, False),
-        (node("new", gpu=True, storage=True), NodeGrowth(), True),
+        (node("new"), ExtraNodeRequest(), False),
+        (node("new", NO_REGION), ExtraNodeRequest(), False),
+        (node("new", "weur"), ExtraNodeRequest(), True),
+        (node("new", "weur", autoscaled=True), ExtraNodeRequest(), False),
+        (node("new", "weur", autoscaled=True), ExtraNodeRequest(wanted_regions=("weur",)), True),
+        (node("new", "weur", spot=True), ExtraNodeRequest(wanted_regions=("weur",)), False),
+        (node("new", autoscaled=True), ALL_USEFUL_NODES, True),
+        (node("new", gpu=True), ALL_USEFUL_NODES, False),
+        (node("new", gpu=True, storage_label=True), ExtraNodeRequest(), True),
     ],
 )
 def test_one_node_cluster_takes_a_later_node_only_for_a_reason(newcomer, growth, is_taken):
-    assert bool(nodes_to_take([HEAD, newcomer], {"head"}, NodeGoal(1), growth)) is is_taken
+    assert bool(nodes_for_new_followers([HEAD, newcomer], {"head"}, StorageNodeGoal(1), growth)) is is_taken
 
 
 def test_failing_followers_cannot_take_the_whole_cluster():
     nodes = workers(20)
-    assert len(nodes_to_take(nodes, ids(nodes[:5]), NodeGoal(5), NodeGrowth(count=20))) == 2
+    assert (
+        len(
+            nodes_for_new_followers(
+                nodes, ids(nodes[:5]), StorageNodeGoal(5), ExtraNodeRequest(wanted_node_count=20)
+            )
+        )
+        == 2
+    )
 
 
 def test_actors_start_on_the_best_held_nodes_of_each_region():
@@ -133,13 +140,13 @@ def test_choices_prefer_the_region_then_another_node_then_a_worker():
 
 def test_head_gets_a_host_when_the_workers_have_their_share():
     hosts = [HostLoad(f"host:{number}", "b", 0, 1) for number in range(2)]
-    assert [node_for_host(hosts[:count], ["a", "b"], 2, "a") for count in range(3)] == ["b", "b", "a"]
+    assert [choose_node_for_host(hosts[:count], ["a", "b"], 2, "a") for count in range(3)] == ["b", "b", "a"]
 
 
 def test_followers_on_spot_nodes_become_members_last():
-    good = [FollowerSite(f"follower:{number}", "head", "enam") for number in range(5)]
+    good = [FollowerLocation(f"follower:{number}", "head", "enam") for number in range(5)]
     spot = [
-        FollowerSite(f"follower:{number}", f"s{number}", "enam", "", NodeSuitability.SPOT)
+        FollowerLocation(f"follower:{number}", f"s{number}", "enam", "", NodeSuitability.SPOT)
         for number in (5, 6)
     ]
     names = {site.follower for site in good}
@@ -149,7 +156,7 @@ def test_followers_on_spot_nodes_become_members_last():
 
 
 def report(nodes, storage, actors=None):
-    return describe_nodes(nodes, storage, actors or {}, next_goal(nodes, storage))
+    return describe_nodes(nodes, storage, actors or {}, updated_node_goal(nodes, storage))
 
 
 def test_report_gives_a_reason_for_each_node_and_warns():
@@ -165,7 +172,7 @@ def test_report_gives_a_reason_for_each_node_and_warns():
         "web": ("gateway", False),
         "stray": ("actors", True),
     }
-    text = "\n".join(line.plain for line in node_lines(found))
+    text = "\n".join(line.plain for line in format_node_report(found))
     assert "raylite holds 7 of 8 nodes" in text
     assert "spot instance" in text
     assert "raylite rebalance" in text
@@ -180,5 +187,5 @@ def test_report_explains_a_fallback_avoided_nodes_and_a_surplus():
     found = report(many, ids(many))
     assert [one.reason for one in found.held] == ["journal"] * 6 + ["region"]
     assert "holds 2 nodes more" in found.hints[0]
-    assert report([HEAD, node("a", storage=True)], {"a"}).held[0].reason == "label"
-    assert node_lines(report([HEAD], {"head"})) == []
+    assert report([HEAD, node("a", storage_label=True)], {"a"}).held[0].reason == "label"
+    assert format_node_report(report([HEAD], {"head"})) == []

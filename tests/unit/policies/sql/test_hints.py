@@ -3,18 +3,20 @@ from __future__ import annotations
 import pytest
 
 from raylite.policies.query import Mode, Query, Rows, Statement, StatementMeta
-from raylite.policies.sql.hints import SpeedHints, looks_like_read
+from raylite.policies.sql.hints import FastStatementCache, looks_like_read
 
 
 def query(*texts: str, mode: Mode = Mode.RUN, transaction: bytes = b"") -> Query:
     return Query("db", mode, tuple(map(Statement, texts)), "", 1.0, transaction=transaction)
 
 
-def record(hints: SpeedHints, sql: str, duration_ms: float) -> None:
-    hints.record([Statement(sql)], [Rows((), [], StatementMeta(duration_ms, 0, 0, False, 0, None, None))])
+def record(hints: FastStatementCache, sql: str, duration_ms: float) -> None:
+    hints.record_durations(
+        [Statement(sql)], [Rows((), [], StatementMeta(duration_ms, 0, 0, False, 0, None, None))]
+    )
 
 
-def is_fast(hints: SpeedHints, *texts: str) -> bool:
+def is_fast(hints: FastStatementCache, *texts: str) -> bool:
     return hints.is_fast([*map(Statement, texts)])
 
 
@@ -54,7 +56,7 @@ def test_scripts_and_transactions_do_not_look_like_reads() -> None:
 
 
 def test_new_statement_takes_the_hint_of_its_fingerprint() -> None:
-    hints = SpeedHints()
+    hints = FastStatementCache()
     assert not is_fast(hints, "SELECT 1")
     record(hints, "SELECT 1", 50)
     record(hints, "SELECT 2", 0.1)
@@ -63,9 +65,9 @@ def test_new_statement_takes_the_hint_of_its_fingerprint() -> None:
 
 
 def test_forgotten_statement_is_slow_until_recorded_again() -> None:
-    hints = SpeedHints()
+    hints = FastStatementCache()
     record(hints, "SELECT 1", 0.1)
-    hints.forget([Statement("SELECT 1")])
+    hints.mark_slow([Statement("SELECT 1")])
     assert not is_fast(hints, "SELECT 1")
     assert not is_fast(hints, "SELECT 2")
     record(hints, "SELECT 1", 0.1)
@@ -75,13 +77,13 @@ def test_forgotten_statement_is_slow_until_recorded_again() -> None:
 @pytest.mark.parametrize("call", ["count(*)", "COUNT ()", '"count"(*)', "count/**/(*)"])
 @pytest.mark.parametrize("exclude", [True, False])
 def test_counts_can_be_excluded(call: str, exclude: bool) -> None:
-    hints = SpeedHints(exclude_counts=exclude)
+    hints = FastStatementCache(exclude_counts=exclude)
     record(hints, f"SELECT {call} FROM t", 0.1)
     assert is_fast(hints, f"SELECT {call} FROM t") is not exclude
 
 
 def test_oldest_hint_is_evicted() -> None:
-    hints = SpeedHints(2)
+    hints = FastStatementCache(2)
     for column in "abc":
         record(hints, f"SELECT {column}", 0.1)
     assert [is_fast(hints, f"SELECT {column}") for column in "abc"] == [False, True, True]

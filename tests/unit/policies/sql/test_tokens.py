@@ -13,13 +13,13 @@ import pytest
 from raylite.policies.sql.fingerprints import fingerprint, without_literals
 from raylite.policies.sql.tokens import (
     TokenKind,
-    main_keyword,
     statement_end,
+    statement_keyword,
+    strip_trailing_comments,
     tokens,
     tokens_of_kinds,
-    trimmed,
 )
-from raylite.router.dbapi.parameters import null_parameters
+from raylite.router.dbapi.parameters import null_for_each_parameter
 
 FRAGMENTS = (
     *";;;;'\"`[]*/-\n\t(é1x",
@@ -56,7 +56,10 @@ def test_statement_ends_where_sqlite_finds_it_complete(seed: int) -> None:
 
 def test_shortcuts_agree_with_the_full_token_stream() -> None:
     for sql in random_texts(0):
-        assert trimmed(sql) == sql[: max((token.end for token in tokens(sql)), default=0)].rstrip(), sql
+        assert (
+            strip_trailing_comments(sql)
+            == sql[: max((token.end for token in tokens(sql)), default=0)].rstrip()
+        ), sql
     kinds = (TokenKind.COMMENT, TokenKind.STRING, TokenKind.BLOB, TokenKind.NUMBER, TokenKind.PARAMETER)
     for sql in random_texts(1, (*FRAGMENTS, *"?:$.e+")):
         every = list(tokens(sql, comments=True))
@@ -68,7 +71,7 @@ def test_shortcuts_agree_with_the_full_token_stream() -> None:
 )
 def test_parameters_are_counted_as_sqlite_counts_them(sql: str) -> None:
     with closing(apsw.Connection(":memory:")) as connection:
-        assert connection.execute(sql, null_parameters(sql)).fetchall()
+        assert connection.execute(sql, null_for_each_parameter(sql)).fetchall()
 
 
 def test_fingerprint_ignores_only_literals() -> None:
@@ -82,6 +85,6 @@ def test_fingerprint_ignores_only_literals() -> None:
 def test_repetitive_input_takes_linear_time(unit: str) -> None:
     started = time.process_time()
     for prefix in ("WITH ", "CREATE TRIGGER "):
-        for function in (statement_end, trimmed, main_keyword, without_literals):
+        for function in (statement_end, strip_trailing_comments, statement_keyword, without_literals):
             function(prefix + unit * 50_000)
     assert time.process_time() - started < 5

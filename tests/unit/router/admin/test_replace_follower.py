@@ -11,8 +11,8 @@ from raylite.actors.cluster import nodes, ray_calls
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
-from raylite.policies.status import Overview
-from raylite.policies.system import FollowerSite
+from raylite.policies.status import SystemOverview
+from raylite.policies.system import FollowerLocation
 from raylite.router.admin.followers import rebalance, replace_follower
 
 
@@ -41,14 +41,16 @@ def calls(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> li
         if method == "page":
             return DatabasePage(tuple(ENTRIES), len(ENTRIES))
         if method == "overview":
-            return Overview(("registry", "follower:0", "follower:1"), 1)
+            return SystemOverview(("registry", "follower:0", "follower:1"), 1)
         if actor == ill:
             raise Unreachable(actor, "it is ill")
         return "" if "elsewhere" in actor else "follower:3"
 
     monkeypatch.setattr(ray_calls.peers, "call", call)
     monkeypatch.setattr(
-        nodes, "load_plan", lambda: SimpleNamespace(sites=[FollowerSite("follower:7", "gone", "enam")])
+        nodes,
+        "load_registry_plan",
+        lambda: SimpleNamespace(sites=[FollowerLocation("follower:7", "gone", "enam")]),
     )
     return made
 
@@ -95,12 +97,16 @@ def test_rebalance_takes_nodes_and_waits_for_their_followers(monkeypatch):
 
     async def call(actor, method, *arguments, seconds):
         made.append((actor, method))
-        answers = {"take_nodes": ["follower:5"], "crowded": {"_registry": ("follower:0",)}}
+        answers = {"expand_to_more_nodes": ["follower:5"], "crowded": {"_registry": ("follower:0",)}}
         return answers.get(method, "follower:5")
 
     monkeypatch.setattr(ray_calls.peers, "call", call)
     assert rebalance() == {"_registry": "follower:5"}
-    assert made[:3] == [("registry", "take_nodes"), ("follower:5", "endpoint"), ("registry", "crowded")]
+    assert made[:3] == [
+        ("registry", "expand_to_more_nodes"),
+        ("follower:5", "endpoint"),
+        ("registry", "find_colocated_followers"),
+    ]
 
 
 def test_what_is_no_followers_name_is_refused_before_anything_is_asked(

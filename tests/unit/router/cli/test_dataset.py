@@ -12,7 +12,7 @@ from raylite.router.cli import dataset
 def test_the_data_fits_its_schema() -> None:
     with closing(sqlite3.connect(":memory:")) as connection:
         connection.execute("PRAGMA foreign_keys = ON")
-        connection.executescript(dataset.SCHEMA)
+        connection.executescript(dataset.DEMO_SCHEMA_SQL)
         connection.executemany(dataset.INSERT_COUNTRY, dataset.countries())
         connection.executemany(dataset.INSERT_CITY, dataset.cities())
         counts = "SELECT (SELECT count(*) FROM countries), (SELECT count(*) FROM cities)"

@@ -11,13 +11,13 @@ from tests.unit.virtual_loop import VirtualLoop
 from raylite.actors.cluster import final_upload, gateways, nodes, ray_calls, system
 from raylite.actors.cluster.final_upload import UploadOutcome
 from raylite.actors.host.uploads import MAX_CONCURRENT_FLUSHES
-from raylite.actors.ports.listing import ENTRIES_PER_PAGE, fetch_page
+from raylite.actors.ports.listing import DATABASES_PER_LISTING_PAGE, fetch_database_page
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
 from raylite.policies.hosting import GuestMissing
 from raylite.policies.patterns import matches_pattern, substring_pattern
 from raylite.policies.quorum import Members
-from raylite.policies.status import ActorStatus, Overview, QueryInFlight
+from raylite.policies.status import ActorStatus, QueryInFlight, SystemOverview
 from raylite.router.cli.lifecycle import backup
 
 HOSTS = ("host:enam:0", "host:enam:1")
@@ -27,8 +27,8 @@ AWAKE, TOTAL = 1000, 1300
 def entry(number):
     name = f"t-{number:04}"
     return DatabaseEntry(
-        f"id{number}", name, Members(()), "enam", ("weur",), "auto", 0, asleep=number >= AWAKE,
-        hosts={f"primary:{name}": HOSTS[number % 2]}, on_demand=("weur",),
+        f"id{number}", name, Members(()), "enam", ("weur",), "auto", 0, is_hibernating=number >= AWAKE,
+        hosts_by_actor={f"primary:{name}": HOSTS[number % 2]}, on_demand_regions=("weur",),
     )  # fmt: skip
 
 
@@ -49,16 +49,18 @@ class Cluster:
         return await answer if asyncio.iscoroutine(answer) else answer
 
     def page(self, _, pattern, after, limit, offset, awake):
-        assert limit <= ENTRIES_PER_PAGE
+        assert limit <= DATABASES_PER_LISTING_PAGE
         found = [
-            one for one in self.entries if matches_pattern(one.name, pattern) and not (awake and one.asleep)
+            one
+            for one in self.entries
+            if matches_pattern(one.name, pattern) and not (awake and one.is_hibernating)
         ]
         entries = [one for one in found if one.name > after][offset : offset + limit]
         self.fetched += entries
         return DatabasePage(tuple(entries), len(found))
 
     def overview(self, _):
-        return Overview(HOSTS, 1, TOTAL - AWAKE, hosted=AWAKE)
+        return SystemOverview(HOSTS, 1, TOTAL - AWAKE, hosted_database_count=AWAKE)
 
     def status(self, actor):
         problems = ("primary:t-0001: [red]no quorum",) if actor == HOSTS[1] else ()
@@ -93,9 +95,9 @@ def cluster(monkeypatch):
     made = Cluster()
     monkeypatch.setattr(ray_calls, "call", made.call)
     monkeypatch.setattr(ray_calls, "call_process", made.call)
-    monkeypatch.setattr(gateways, "all_names", lambda: asyncio.sleep(0, []))
+    monkeypatch.setattr(gateways, "list_gateway_names", lambda: asyncio.sleep(0, []))
     monkeypatch.setattr(nodes, "actor_locations", dict)
-    monkeypatch.setattr(system, "running_settings", lambda: None)
+    monkeypatch.setattr(system, "running_system_settings", lambda: None)
     return made
 
 
@@ -126,8 +128,8 @@ def test_list_filters_and_shows_where_databases_run(cluster):
 
 
 def test_page_larger_than_one_call_skips_its_offset_once(cluster):
-    page = asyncio.run(fetch_page(cluster.call, offset=10, limit=1100))
-    assert (list(page.entries), page.total) == (cluster.entries[10:1110], TOTAL)
+    page = asyncio.run(fetch_database_page(cluster.call, offset=10, limit=1100))
+    assert (list(page.entries), page.total_matches) == (cluster.entries[10:1110], TOTAL)
 
 
 @pytest.mark.parametrize(
@@ -152,23 +154,27 @@ def test_query_of_a_guest_is_found_and_cancelled(cluster):
 
 def test_final_upload_is_bounded_and_skips_hibernating_databases(cluster):
     cluster.moved = "primary:t-0007"
-    report = asyncio.run(final_upload.upload(cluster.call, "registry id", [], HOSTS, closing=True))
+    report = asyncio.run(
+        final_upload.upload_awake_databases(cluster.call, "registry id", [], HOSTS, closing=True)
+    )
     assert report.outcome is UploadOutcome.COMPLETE
     assert cluster.uploaded == {"registry", *HOSTS, *(f"primary:t-{one:04}" for one in range(AWAKE))}
     assert cluster.peak == MAX_CONCURRENT_FLUSHES
-    assert not any(one.asleep for one in cluster.fetched)
+    assert not any(one.is_hibernating for one in cluster.fetched)
 
 
 def test_hosts_are_flushed_without_the_registry(cluster, monkeypatch):
     cluster.down = "registry"
-    monkeypatch.setattr(final_upload, "UPLOAD_SECONDS", 0.01)
-    report = asyncio.run(final_upload.upload(cluster.call, "registry id", [], HOSTS, closing=True))
+    monkeypatch.setattr(final_upload, "FIRST_UPLOAD_TIMEOUT_SECONDS", 0.01)
+    report = asyncio.run(
+        final_upload.upload_awake_databases(cluster.call, "registry id", [], HOSTS, closing=True)
+    )
     assert (report.outcome, cluster.uploaded) == (UploadOutcome.FAILED, set(HOSTS))
 
 
 def test_hung_host_delays_only_its_own_guests_in_a_backup(cluster):
     cluster.hung = HOSTS[0]
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        late = runner.run(backup.upload(cluster.call, cluster.entries, "registry id"))
+        late = runner.run(backup.flush_to_cold_storage(cluster.call, cluster.entries, "registry id"))
     assert set(late) == {f"id{one}" for one in range(0, AWAKE, 2)}
     assert "registry" in cluster.uploaded

@@ -46,16 +46,16 @@ def ray(monkeypatch, tmp_path):
     fake = FakeRay()
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "default"))
-    monkeypatch.setattr(process, "used_ray_as", 0)
+    monkeypatch.setattr(process, "ray_connected_pid", 0)
     monkeypatch.setattr(nodes, "is_connected", lambda: bool(fake.name))
     monkeypatch.setattr(nodes, "cluster_name", lambda: fake.name)
     monkeypatch.setattr(nodes, "address", lambda: HEAD)
     monkeypatch.setattr(nodes, "connect", fake.connect)
     monkeypatch.setattr(nodes, "disconnect", fake.shutdown)
-    monkeypatch.setattr(system, "NODE_ENVIRONMENT", {})
+    monkeypatch.setattr(system, "RAY_NODE_ENVIRONMENT_VARIABLES", {})
     monkeypatch.setattr(system, "join", fake.join)
     monkeypatch.setattr(system, "is_listening", lambda address: address == HEAD)
-    monkeypatch.setattr(system, "running_settings", lambda: fake.settings)
+    monkeypatch.setattr(system, "running_system_settings", lambda: fake.settings)
     yield fake
     raylite.shutdown()
 
@@ -71,25 +71,25 @@ def test_init_joins_the_same_cluster_after_ray_shutdown(ray):
 
 def test_init_keeps_its_options_after_ray_shutdown(ray, tmp_path):
     raylite.init(HEAD, data_dir=tmp_path, regions=["weur"])
-    before = process.options
+    before = process.init_options
     ray.shutdown()
     raylite.init()
-    assert (process.options, ray.addresses) == (before, [HEAD, HEAD])
+    assert (process.init_options, ray.addresses) == (before, [HEAD, HEAD])
 
 
 def test_failed_reconnection_keeps_the_options_until_shutdown(ray, tmp_path, monkeypatch):
     raylite.init(HEAD, data_dir=tmp_path)
     ray.shutdown()
-    monkeypatch.setattr(backends.ray(), "_start_node", lambda: ray.connect("embedded", {}))
+    monkeypatch.setattr(backends.ray_backend(), "_start_embedded_node", lambda: ray.connect("embedded", {}))
     with monkeypatch.context() as outage:
         outage.setattr(nodes, "connect", Mock(side_effect=ConnectionError))
         with pytest.raises(raylite.Unreachable):
             raylite.init()
     raylite.init()
-    assert (ray.addresses, process.options.data_dir) == ([HEAD, HEAD], tmp_path)
+    assert (ray.addresses, process.init_options.data_dir) == ([HEAD, HEAD], tmp_path)
     raylite.shutdown()
     raylite.init()
-    assert (ray.addresses[-1], process.options.data_dir) == ("embedded", None)
+    assert (ray.addresses[-1], process.init_options.data_dir) == ("embedded", None)
 
 
 def test_reconnection_follows_a_cluster_that_restarted_at_another_address(ray, tmp_path, monkeypatch):
@@ -108,7 +108,7 @@ def test_printed_addresses_join_with_the_recorded_token(ray, tmp_path, monkeypat
         tmp_path, system.ClusterFile(HEAD, "secret", (), dashboard="http://127.0.0.1:8265")
     )
     monkeypatch.setenv("RAY_ADDRESS", address)
-    api.join_running(tmp_path)
+    api.join_running_system(tmp_path)
     assert (ray.addresses, ray.token) == ([HEAD], "secret")
 
 
@@ -123,7 +123,7 @@ def test_ray_client_is_refused_by_name(ray, tmp_path, monkeypatch):
         raylite.init("ray://head:10001")
     client = SimpleNamespace(ray=SimpleNamespace(is_connected=lambda: True))
     monkeypatch.setitem(sys.modules, "ray.util.client", client)
-    for call in (raylite.connect, api.join_running):
+    for call in (raylite.connect, api.join_running_system):
         with pytest.raises(raylite.NotAllowed, match="Ray Client"):
             call("shop")
     assert (ray.addresses, os.listdir(tmp_path)) == ([], [])
@@ -132,10 +132,10 @@ def test_ray_client_is_refused_by_name(ray, tmp_path, monkeypatch):
 def test_unpickled_handle_joins_from_a_task_and_starts_nothing(ray, tmp_path):
     reference = SystemReference("system", str(tmp_path), DEFAULT_CONFIG, "local")
     with pytest.raises(raylite.Unreachable, match="raylite is not running"):
-        asyncio.run(handle_router.runtime_of(reference))
+        asyncio.run(handle_router.runtime_for_system(reference))
     assert not ray.addresses
     ray.name = "session"  # a worker is connected from its start
-    assert asyncio.run(handle_router.runtime_of(reference)).settings is ray.settings
+    assert asyncio.run(handle_router.runtime_for_system(reference)).settings is ray.settings
     assert not ray.addresses
 
 

@@ -45,7 +45,7 @@ def background(monkeypatch: pytest.MonkeyPatch) -> Iterator[BackgroundLoop]:
     for module in (sync, sync.base, sync.database, sync.transaction, background_module):
         monkeypatch.setattr(module, "background", own)
     yield own
-    if own.running is not None:
+    if own.loop_if_started is not None:
         wait_until(lambda: not own.run(_others(), SOON))
         own.stop()
 
@@ -231,7 +231,7 @@ def test_stopping_ends_waits_and_the_next_use_starts_anew(background: Background
         background.stop()
         with pytest.raises(OutcomeUnknown, match="shut down while the request was in flight"):
             waiting.result(SOON)
-    assert background.running is None
+    assert background.loop_if_started is None
     assert background.run(asyncio.sleep(0, "again"), SOON) == "again"
     assert background.loop is not loop
 
@@ -263,14 +263,14 @@ def test_runtimes_of_ended_event_loops_are_released() -> None:
     settings = Settings("system", "data", b"key", Regions())
 
     async def open_without_tasks() -> None:
-        await (await process.runtime(settings)).routing.close()
+        await (await process.runtime_for_running_loop(settings)).routing_watcher.close()
 
     loop = asyncio.new_event_loop()
     loop.run_until_complete(open_without_tasks())
     loop.close()  # without `shutdown_asyncgens`
-    assert list(process.runtimes) == [loop]
-    asyncio.run(process.runtime(settings))
-    assert not process.runtimes
+    assert list(process.runtimes_by_event_loop) == [loop]
+    asyncio.run(process.runtime_for_running_loop(settings))
+    assert not process.runtimes_by_event_loop
 
 
 def test_a_coroutine_that_exits_ends_its_caller_alone(background: BackgroundLoop) -> None:
@@ -308,7 +308,7 @@ def test_select_on_a_blocked_loop_mentions_no_possible_write(
     transaction, other = db.transaction(), db.transaction()
     transaction.prepare(WRITE).run()
     with monkeypatch.context() as patch:
-        patch.setattr(limits, "THREAD_GRACE_SECONDS", 0.01)
+        patch.setattr(limits, "BLOCKING_CALL_GRACE_SECONDS", 0.01)
         background.loop.call_soon_threadsafe(unblock.wait, SOON)
         with pytest.raises(Unreachable, match="Nothing was applied"):
             db.prepare(READ).all(timeout=0.01)

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 from raylite.policies.errors import ParameterError
-from raylite.router.execution.parameters import bound_statement, sqlite_values, statement_with_rows
+from raylite.router.execution.parameters import bind_statement, build_executemany_statement, to_sqlite_values
 
 MATRIX = np.arange(4, dtype="<i2").reshape(2, 2)
 
@@ -49,7 +49,7 @@ MATRIX = np.arange(4, dtype="<i2").reshape(2, 2)
     ids=lambda value: type(value).__name__,
 )
 def test_value_is_converted(given, expected):
-    (found,) = sqlite_values([given])
+    (found,) = to_sqlite_values([given])
     assert (found, type(found)) == (expected, type(expected))
 
 
@@ -70,12 +70,12 @@ def test_value_is_converted(given, expected):
 )
 def test_value_without_a_faithful_form_is_refused(given):
     with pytest.raises(ParameterError, match="parameter 2"):
-        bound_statement("SELECT ?, ?", (1, given))
+        bind_statement("SELECT ?, ?", (1, given))
 
 
 def test_named_parameters_follow_the_order_of_first_use():
     sql = "SELECT :b, ':c', @a, :b, $b -- :d"
-    assert bound_statement(sql, {"a": 1, "b": 2, "unused": object()}).params == (2, 1, 2)
+    assert bind_statement(sql, {"a": 1, "b": 2, "unused": object()}).params == (2, 1, 2)
 
 
 @pytest.mark.parametrize(
@@ -90,9 +90,9 @@ def test_named_parameters_follow_the_order_of_first_use():
 )
 def test_parameters_of_the_wrong_shape_are_refused(sql, params, message):
     with pytest.raises(ParameterError, match=message):
-        bound_statement(sql, params)
+        bind_statement(sql, params)
     with pytest.raises(ParameterError, match=f"row 2: .*{message}"):
-        statement_with_rows(sql, [(1,), params])
+        build_executemany_statement(sql, [(1,), params])
 
 
 @pytest.mark.parametrize(
@@ -106,6 +106,6 @@ def test_parameters_of_the_wrong_shape_are_refused(sql, params, message):
     ],
 )
 def test_rows_come_from_arrays_and_mappings(rows):
-    found = statement_with_rows("INSERT INTO t VALUES (:a, :b)", rows).rows
+    found = build_executemany_statement("INSERT INTO t VALUES (:a, :b)", rows).rows
     assert found == ((0, 1), (2, 3))
     assert {type(value) for row in found for value in row} == {int}

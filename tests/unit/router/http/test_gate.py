@@ -11,7 +11,7 @@ import pytest
 from starlette.types import Message, Receive, Scope, Send
 
 from raylite.policies import limits
-from raylite.router.http.gate import Gate
+from raylite.router.http.gate import AdmissionMiddleware
 
 Reply = tuple[int, dict[str, str], Any]
 
@@ -30,7 +30,7 @@ class Slow:
 
 
 async def ask(
-    gate: Gate,
+    gate: AdmissionMiddleware,
     address: str = "192.0.2.1",
     authorization: str = "",
     site: str = "",
@@ -58,7 +58,7 @@ async def ask(
 def test_more_requests_than_may_be_under_way_are_refused_at_once_and_none_is_lost() -> None:
     async def case() -> None:
         slow = Slow()
-        gate = Gate(slow, max_requests=3)
+        gate = AdmissionMiddleware(slow, max_requests=3)
         in_flight = [asyncio.create_task(ask(gate, address=f"192.0.2.{one}")) for one in range(3)]
         await asyncio.sleep(0)
         status, headers, content = await ask(gate)
@@ -76,7 +76,7 @@ def test_more_requests_than_may_be_under_way_are_refused_at_once_and_none_is_los
 def test_one_caller_has_half_of_the_places_at_most_and_health_needs_none() -> None:
     async def case() -> None:
         slow = Slow()
-        gate = Gate(slow, max_requests=4)
+        gate = AdmissionMiddleware(slow, max_requests=4)
         in_flight = [asyncio.create_task(ask(gate, authorization="Bearer reader")) for _ in range(2)]
         await asyncio.sleep(0)
         assert (await ask(gate, authorization="Bearer reader"))[0] == 503
@@ -96,7 +96,7 @@ def test_what_a_browser_sends_for_a_page_of_another_site_is_refused() -> None:
     async def case() -> None:
         slow = Slow()
         slow.go_on.set()
-        gate = Gate(slow)
+        gate = AdmissionMiddleware(slow)
         for site in ("cross-site", "same-site"):
             status, headers, content = await ask(gate, site=site)
             assert (status, "retry-after" in headers, content["errors"][0]["code"]) == (403, False, 7500)
@@ -113,7 +113,7 @@ def test_without_tokens_a_request_must_name_this_machine_and_come_from_no_other_
     async def case() -> None:
         slow = Slow()
         slow.go_on.set()
-        gate = Gate(slow, local=True)
+        gate = AdmissionMiddleware(slow, local=True)
         for host in ("localhost:8787", "127.0.0.1:8787", "[::1]:8787", "127.9.9.9", "localhost"):
             assert (await ask(gate, host=host))[0] == 200
             assert (await ask(gate, host=host, origin=f"http://{host}"))[0] == 200
@@ -134,7 +134,7 @@ def test_a_request_that_fails_or_whose_caller_leaves_makes_room() -> None:
     async def case() -> None:
         slow = Slow()
         for application in (failing, slow):
-            gate = Gate(application, max_requests=1)
+            gate = AdmissionMiddleware(application, max_requests=1)
             task = asyncio.create_task(ask(gate))
             await asyncio.sleep(0)
             task.cancel()
@@ -148,7 +148,7 @@ def test_a_request_that_the_servers_end_cuts_is_none_that_clients_repeat() -> No
     """uvicorn said 500, and a restore was done again."""
 
     async def case() -> None:
-        asked = asyncio.create_task(ask(Gate(Slow())))
+        asked = asyncio.create_task(ask(AdmissionMiddleware(Slow())))
         await asyncio.sleep(0)
         asked.cancel()
         status, _, content = await asked
@@ -170,7 +170,7 @@ def test_a_caller_that_takes_nothing_of_its_answer_gives_its_place_up(
         await asyncio.Event().wait()
 
     async def case() -> None:
-        gate = Gate(answers, max_requests=1)
+        gate = AdmissionMiddleware(answers, max_requests=1)
         async with asyncio.timeout(10):
             await gate(
                 {"type": "http", "path": "/", "headers": []}, asyncio.Queue[Message]().get, takes_nothing
@@ -195,7 +195,7 @@ def test_answers_that_nobody_takes_keep_more_from_being_asked_for(monkeypatch: p
             await taken.wait()
 
     async def case() -> None:
-        gate = Gate(answers)
+        gate = AdmissionMiddleware(answers)
         scope: Scope = {"type": "http", "path": "/", "headers": []}
         first = asyncio.create_task(gate(scope, asyncio.Queue[Message]().get, takes_late))
         await offered.wait()
@@ -211,7 +211,7 @@ def test_a_caller_that_asks_too_often_is_refused_and_others_are_not() -> None:
     async def case() -> None:
         slow = Slow()
         slow.go_on.set()
-        gate = Gate(slow, rate=2.0)
+        gate = AdmissionMiddleware(slow, rate=2.0)
         assert [(await ask(gate, authorization="Bearer a"))[0] for _ in range(3)] == [200, 200, 429]
         status, headers, content = await ask(gate, "192.0.2.2", "BEARER   a")
         assert (status, headers["retry-after"]) == (429, "1")
@@ -237,7 +237,9 @@ def test_a_long_answer_leaves_in_parts_as_its_caller_takes_them() -> None:
         sent.append(message)
 
     async def case() -> None:
-        await Gate(answers)({"type": "http", "path": "/", "headers": []}, asyncio.Queue[Message]().get, send)
+        await AdmissionMiddleware(answers)(
+            {"type": "http", "path": "/", "headers": []}, asyncio.Queue[Message]().get, send
+        )
 
     asyncio.run(case())
     bodies = [one for one in sent if one["type"] == "http.response.body"]

@@ -13,7 +13,7 @@ from tests.unit.virtual_loop import run
 from raylite.policies import limits
 from raylite.policies.errors import NoReply, OutcomeUnknown, StorageFull
 from raylite.policies.query import Statement
-from raylite.router.http.ports import Target
+from raylite.router.http.ports import TargetDatabase
 from raylite.router.http.reading import RejectedRequest, cancel_on_disconnect
 from raylite.router.http.request_session import RequestSession
 from raylite.router.http.requests import StatementGroup
@@ -62,7 +62,7 @@ def test_what_ends_while_its_caller_waits_is_the_answer(monkeypatch: pytest.Monk
 def test_the_request_after_a_write_of_unknown_outcome_asks_the_primary() -> None:
     async def case() -> None:
         world = World()
-        target = Target(world.router(), DATABASE)
+        target = TargetDatabase(world.router(), DATABASE)
         world.on(PRIMARY, NoReply("it", "the connection ended"), StorageFull("/data", "no space left"))
         first = RequestSession(target, "first-unconstrained")
         with pytest.raises(OutcomeUnknown):

@@ -47,14 +47,14 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import (
-    KEY_BYTES,
+    IDEMPOTENCY_KEY_BYTES,
     NEEDS_WRITER,
     Answer,
     Failure,
     Mode,
     Query,
     Statement,
-    from_failure,
+    error_from_failure,
 )
 from raylite.router.query.ports import Reply
 from raylite.router.query.router import Router
@@ -70,9 +70,9 @@ def ask(world: World, *queries: Query) -> Reply:
     async def all_of_them() -> Reply:
         router = world.router()
         for one in queries[:-1]:
-            await router.ask(one)
+            await router.run_query(one)
         world.asked.clear()
-        return await router.ask(queries[-1])
+        return await router.run_query(queries[-1])
 
     return run(all_of_them())
 
@@ -90,9 +90,9 @@ def seconds_of(work: World, *queries: Query) -> float:
     async def timed() -> float:
         router = work.router()
         for one in queries[:-1]:
-            await router.ask(one)
+            await router.run_query(one)
         began = now()
-        await asyncio.gather(router.ask(queries[-1]), return_exceptions=True)
+        await asyncio.gather(router.run_query(queries[-1]), return_exceptions=True)
         return now() - began
 
     return run(timed())
@@ -168,7 +168,7 @@ def test_a_primary_that_moved_is_found_by_its_new_name() -> None:
     async def scenario() -> None:
         world = World()
         world.on(PRIMARY, *[GONE] * 100)
-        asked = asyncio.create_task(world.router().ask(query(WRITE, primary=True)))
+        asked = asyncio.create_task(world.router().run_query(query(WRITE, primary=True)))
         await asyncio.sleep(1)
         world.primary = "primary:shop:2"
         await asked
@@ -254,7 +254,7 @@ def test_a_write_that_may_have_run_is_sent_again_to_the_primary_with_its_key(
     assert ask(world, query(WRITE, primary=primary)).attempts == 2
     assert world.actors == [PRIMARY, PRIMARY]
     first, second = (one for _, one, _ in world.asked)
-    assert len(first.key) == KEY_BYTES
+    assert len(first.key) == IDEMPOTENCY_KEY_BYTES
     assert (first.repeated, second.repeated) == (False, True)
     assert (first.key, first.since) == (second.key, second.since)
 
@@ -409,7 +409,10 @@ def test_a_primary_that_is_silent_or_gone_is_reported_again_and_again() -> None:
         seconds_of(world, query(WRITE, primary=True))
         gaps = [b - a for a, b in zip(world.reported, world.reported[1:], strict=False)]
         assert 5 <= len(world.reported) <= 7
-        assert all(limits.PRIMARY_MISSING_SECONDS <= gap < limits.PRIMARY_MISSING_SECONDS + 1 for gap in gaps)
+        assert all(
+            limits.PRIMARY_UNRESPONSIVE_SECONDS <= gap < limits.PRIMARY_UNRESPONSIVE_SECONDS + 1
+            for gap in gaps
+        )
 
 
 def test_nobody_is_reported_for_a_replica_that_is_silent() -> None:
@@ -426,7 +429,7 @@ def test_without_a_directory_the_route_that_was_known_goes_on() -> None:
     async def scenario() -> None:
         world = World()
         world.on(PRIMARY, After(0.1, GONE))
-        asked = asyncio.create_task(world.router().ask(query(WRITE, primary=True)))
+        asked = asyncio.create_task(world.router().run_query(query(WRITE, primary=True)))
         await asyncio.sleep(0.05)
         world.route_error = Unreachable("routing", "gone")
         assert (await asked).attempts == 2
@@ -460,7 +463,7 @@ def test_a_process_that_leaves_the_system_asks_no_more_and_says_what_it_knows(
         world = World()
         began = now()
         world.on(PRIMARY, After(0.1, attempt), attempt)
-        asked = asyncio.create_task(world.router().ask(query(WRITE, primary=True)))
+        asked = asyncio.create_task(world.router().run_query(query(WRITE, primary=True)))
         await asyncio.sleep(0.05)
         world.route_error = NotAllowed("Using a database of a system that this process has left", "Connect.")
         with pytest.raises(told):
@@ -493,10 +496,10 @@ def test_cancelling_ends_every_attempt_and_report() -> None:
     async def scenario() -> None:
         world = World()
         router: Router = world.router()
-        await router.ask(query(READ))
+        await router.run_query(query(READ))
         for actor in (NEAR, FAR, PRIMARY):
             world.on(actor, HANG)
-        asked = asyncio.create_task(router.ask(query(READ)))
+        asked = asyncio.create_task(router.run_query(query(READ)))
         await asyncio.sleep(3 * limits.READ_ATTEMPT_SECONDS)
         asked.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -529,7 +532,7 @@ def test_a_write_that_may_have_run_is_only_repeated_as_such_and_never_called_not
         for actor, steps in scripts.items():
             world.on(actor, *steps)
         began = now()
-        asked = world.router().ask(query(WRITE, primary=primary))
+        asked = world.router().run_query(query(WRITE, primary=primary))
         [found] = await asyncio.gather(asked, return_exceptions=True)
         assert now() - began <= 30.0 + limits.RESPONSE_GRACE_SECONDS
         return found
@@ -557,18 +560,18 @@ def test_every_query_ends_in_time_with_an_answer_or_an_error(
 
     async def scenario() -> Reply | BaseException:
         router = world.router()
-        await router.ask(query(READ))
+        await router.run_query(query(READ))
         for actor, steps in scripts.items():
             world.on(actor, *steps)
         began = now()
-        [found] = await asyncio.gather(router.ask(query(READ, primary=primary)), return_exceptions=True)
+        [found] = await asyncio.gather(router.run_query(query(READ, primary=primary)), return_exceptions=True)
         assert now() - began <= 30.0 + limits.RESPONSE_GRACE_SECONDS
         return found
 
     found = run(scenario())
     assert isinstance(found, Reply | Error)
     error = (
-        from_failure(found.answer)
+        error_from_failure(found.answer)
         if isinstance(found, Reply) and isinstance(found.answer, Failure)
         else found
     )
@@ -597,9 +600,9 @@ def test_shutdown_leaves_only_a_write_in_doubt(sql: str, expected: type[Error]) 
     async def scenario() -> None:
         world = World()
         world.on(PRIMARY, HANG)
-        request = world.router().begin(query(sql, primary=True))
+        request = world.router().start_query(query(sql, primary=True))
         await asyncio.sleep(limits.READ_ATTEMPT_SECONDS + 1)
-        await request.abandon()
+        await request.cancel_and_stop_retries()
         assert type(request.reply.exception()) is expected
 
     run(scenario())
@@ -613,7 +616,7 @@ def test_read_that_needs_the_writer_is_resent_as_a_write_with_the_remaining_time
     assert world.actors == [NEAR, PRIMARY, PRIMARY]
     read, first, second = (one for _, one, _ in world.asked)
     assert (read.expect_read, first.expect_read, first.seconds) == (True, False, 8.0)
-    assert (len(first.key), second.key, second.repeated) == (KEY_BYTES, first.key, True)
+    assert (len(first.key), second.key, second.repeated) == (IDEMPOTENCY_KEY_BYTES, first.key, True)
     assert read.number == first.number
 
 
@@ -631,7 +634,7 @@ def test_read_whose_caller_gave_up_is_not_resent_as_a_write(revoked: bool) -> No
     async def scenario() -> None:
         world, permit = World(), WritePermit()
         world.on(NEAR, After(0.5, NEEDS_WRITER))
-        request = world.router().begin(query(READ), permit)
+        request = world.router().start_query(query(READ), permit)
         if revoked:
             assert permit.revoke()
         else:

@@ -8,7 +8,7 @@ from collections import deque
 import pytest
 from tests.unit import virtual_loop
 
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -19,7 +19,7 @@ from raylite.policies.system import Settings
 from raylite.router.client.runtime import Runtime
 from raylite.router.query.ports import Route
 from raylite.router.transport import connections, latency, local_replicas
-from raylite.router.transport.latency import PING_PAUSES, watch
+from raylite.router.transport.latency import PING_INTERVAL_BACKOFF, ping_until_closed
 from raylite.router.transport.local_replicas import LocalReplicas
 
 SILENT = NoReply("replica:shop:enam", "no answer")
@@ -30,7 +30,7 @@ class FakeConnection:
 
     def __init__(self, *round_trips: float, waiting: int = 0, error: Error = SILENT) -> None:
         self._round_trips, self._error = list(round_trips), error
-        self.waiting, self.is_open = waiting, True
+        self.pending_request_count, self.is_open = waiting, True
 
     async def ping(self, seconds: float) -> float:
         if not self._round_trips:
@@ -46,20 +46,22 @@ class FakeConnection:
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(latency, "PING_PAUSES", Backoff(0.0001, 0.001))
+    monkeypatch.setattr(latency, "PING_INTERVAL_BACKOFF", Backoff(0.0001, 0.001))
 
 
 def test_the_shortest_of_late_counts_and_not_the_one_that_was_measured_first() -> None:
     measured = deque([80.0], maxlen=3)
-    asyncio.run(watch(FakeConnection(0.002, 0.001, 0.003, waiting=1), measured.append))
+    asyncio.run(ping_until_closed(FakeConnection(0.002, 0.001, 0.003, waiting=1), measured.append))
     assert min(measured) == 1.0
     assert 80.0 not in measured
 
 
 def test_a_bad_first_measurement_is_made_good_well_before_the_next_silence() -> None:
-    pauses = [PING_PAUSES.delay(taken, jitter=1.0) for taken in range(limits.ROUND_TRIP_SAMPLES)]
-    assert sum(pauses[:3]) < limits.PEER_SILENCE_SECONDS / 2
-    assert max(pauses) <= limits.PEER_SILENCE_SECONDS
+    pauses = [
+        PING_INTERVAL_BACKOFF.delay_seconds(taken, jitter=1.0) for taken in range(limits.ROUND_TRIP_SAMPLES)
+    ]
+    assert sum(pauses[:3]) < limits.PEER_UNRESPONSIVE_SECONDS / 2
+    assert max(pauses) <= limits.PEER_UNRESPONSIVE_SECONDS
 
 
 def test_a_stall_of_the_client_does_not_abort_its_connection() -> None:
@@ -70,7 +72,7 @@ def test_a_stall_of_the_client_does_not_abort_its_connection() -> None:
 
     stalls = [3.0, 1.0, 0.0]
     connection = Stalled(waiting=1)
-    virtual_loop.run(watch(connection, deque[float]().append))
+    virtual_loop.run(ping_until_closed(connection, deque[float]().append))
     assert (stalls, connection.is_open) == ([], False)
 
 
@@ -82,7 +84,7 @@ def test_a_connection_is_given_up_only_if_somebody_waits_for_it() -> None:
             (0, NoReply("x", "")),
         ):
             connection = FakeConnection(waiting=waiting, error=error)
-            task = asyncio.create_task(watch(connection, deque[float]().append))
+            task = asyncio.create_task(ping_until_closed(connection, deque[float]().append))
             await asyncio.wait([task], timeout=0.05)
             assert connection.is_open == (waiting == 0)
             task.cancel()
@@ -100,7 +102,7 @@ def test_a_connection_that_says_nothing_at_first_is_closed_and_nothing_was_asked
     async def connect(*_: object, **__: object) -> FakeConnection:
         return silent
 
-    class Around(Peers):
+    class Around(PeerActorClient):
         async def endpoint(self, actor: str) -> Endpoint:
             return Endpoint("127.0.0.1", 1, "primary:shop", "enam")
 
@@ -108,7 +110,7 @@ def test_a_connection_that_says_nothing_at_first_is_closed_and_nothing_was_asked
         runtime = Runtime(Settings("system", "", b"", Regions()), peers=Around(None))
         asked = Query("shop", Mode.RUN, (Statement("INSERT INTO t VALUES (1)"),), "", 1.0)
         with pytest.raises(Unreachable, match="Nothing was applied"):
-            await runtime.caller("enam").ask("primary:shop", asked, 1.0)
+            await runtime.transport_for_region("enam").send_query("primary:shop", asked, 1.0)
         assert not silent.is_open
 
     monkeypatch.setattr(connections, "connect", connect)
@@ -127,11 +129,11 @@ def test_a_copy_on_this_node_is_of_one_database_and_not_of_whichever_has_its_nam
     def find(_self: LocalReplicas, database_id: str, _actor: str) -> Living:
         return Living(database_id)
 
-    monkeypatch.setattr(LocalReplicas, "_find", find)
+    monkeypatch.setattr(LocalReplicas, "_open_replica_if_local", find)
 
     async def body() -> None:
         runtime = Runtime(Settings("system", "", b"key", Regions()))
-        replica_file = runtime.caller("weur").replica_file
+        replica_file = runtime.transport_for_region("weur").replica_file
         for database_id in ("one", "another", "one"):
             found: object = replica_file(Route(database_id, "primary:shop", ["replica:shop:weur"]))
             assert isinstance(found, Living)
@@ -150,14 +152,14 @@ def test_in_process_reads_sometimes_go_to_the_replica_so_that_it_does_not_hibern
     def find(*_: object) -> Living:
         return Living()
 
-    monkeypatch.setattr(LocalReplicas, "_find", find)
+    monkeypatch.setattr(LocalReplicas, "_open_replica_if_local", find)
     now = [100.0]
     monkeypatch.setattr(local_replicas, "boottime", lambda: now[0])
 
     async def body() -> None:
         runtime = Runtime(Settings("system", "", b"key", Regions(), hibernate_seconds=40.0))
         replica_file, route = (
-            runtime.caller("weur").replica_file,
+            runtime.transport_for_region("weur").replica_file,
             Route("one", "primary:shop", ["replica:shop:weur"]),
         )
         asked = list[bool]()
@@ -173,11 +175,11 @@ def test_in_process_reads_sometimes_go_to_the_replica_so_that_it_does_not_hibern
 def test_a_forked_process_is_told_what_works(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body() -> None:
         runtime = Runtime(Settings("system", "", b"key", Regions()))
-        here = runtime.caller("weur")
-        assert here.known("shop") is None
+        here = runtime.transport_for_region("weur")
+        assert here.cached_route("shop") is None
         monkeypatch.setattr("os.getpid", lambda: -1)
         with pytest.raises(NotAllowed, match="spawn"):
-            here.known("shop")
+            here.cached_route("shop")
         monkeypatch.undo()
         await asyncio.gather(runtime.close(), return_exceptions=True)
 

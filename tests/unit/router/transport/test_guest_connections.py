@@ -1,4 +1,4 @@
-"""Services and clients that share trunks, and what `fence` and `stop` do to a service's connections."""
+"""Services and clients that share sockets, and what `fence` and `stop` do to a service's connections."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from tests.services.local_system import LocalSurroundings
 from tests.unit.actors.stream.test_tls import certified
 from tests.unit.stream_world import KEY, LARGE, append, run_on, until
 
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.service import service as services
-from raylite.actors.service.service import Service
-from raylite.actors.stream import trunk_pool
+from raylite.actors.service.service import ActorService
+from raylite.actors.stream import socket_pool
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
-from raylite.actors.stream.connection import Connection, DeferredReply, Handler
+from raylite.actors.stream.connection import Connection, DeferredReply, RequestHandler
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, NotPrimary, Unreachable
-from raylite.policies.query import Failure, Mode, Query, Statement, from_failure
+from raylite.policies.query import Failure, Mode, Query, Statement, error_from_failure
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 from raylite.router.transport import channels, latency
@@ -34,26 +34,26 @@ SETTINGS = Settings("system", "", KEY, Regions())
 HOST, FOLLOWER = "host:enam:0", "follower:0"
 
 
-class Echo(Service):
+class Echo(ActorService):
     """Responds with the request, unless `respond` is set. It is the host of the services in `guests`."""
 
     def __init__(self, name: str, world: World, host: Echo | None = None) -> None:
         super().__init__(name, "enam", SETTINGS, world, host=host)
-        self.guests: dict[str, Service] = {}
+        self.guests: dict[str, ActorService] = {}
         self.handled: list[Payload] = []
-        self.respond: Handler = lambda connection, payload: payload
+        self.respond: RequestHandler = lambda connection, payload: payload
         world.services[name] = self
         world.started.append(self)
         if host:
             host.guests[name] = self
 
-    def handle(
+    def handle_request(
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
         self.handled.append(payload)
         return self.respond(cast("Connection", connection), payload)
 
-    def find_guest(self, actor: str) -> Service | None:
+    def find_guest(self, actor: str) -> ActorService | None:
         return self.guests.get(actor)
 
 
@@ -63,8 +63,8 @@ class World(LocalSurroundings):
     def __init__(self) -> None:
         super().__init__()
         self.lookups: list[str] = []
-        self.started: list[Service] = []
-        hosts = Peers(cast("Any", None))
+        self.started: list[ActorService] = []
+        hosts = PeerActorClient(cast("Any", None))
         self.host_of, self.remember_host = hosts.host_of, hosts.remember_host
         self.round_trips = RoundTripSamples(lambda: None)
         self.client = ConnectionPool(SETTINGS, "enam", cast("Any", self), self.round_trips)
@@ -108,11 +108,11 @@ def test_guests_share_one_socket_and_one_lookup_for_a_follower(
             callers = [world.first_host, *(world.guest(f"primary:{number}") for number in range(30))]
             connections = await asyncio.gather(*(one.dial(FOLLOWER) for one in callers))
             assert await asyncio.gather(*(one.call(append(1)) for one in connections)) == [append(1)] * 31
-            assert await callers[1].ask_once(FOLLOWER, LARGE) == LARGE
+            assert await callers[1].request_over_new_connection(FOLLOWER, LARGE) == LARGE
             assert world.lookups == [FOLLOWER]
             server = await follower._server
-            (trunk,) = server.trunks
-            await until(lambda: trunk.channel_count == len(server.connections) == 31)
+            (shared,) = server.multiplexed_sockets
+            await until(lambda: shared.channel_count == len(server.connections) == 31)
 
     run_on(loop, body)
 
@@ -122,13 +122,13 @@ def test_guest_is_reached_at_its_hosts_address_by_dedicated_actors_and_by_guests
         async with cluster() as world:
             primary, dedicated = world.guest("primary:a"), Echo("replica:a:weur", world)
             endpoint = await primary.endpoint()
-            assert (endpoint.actor, endpoint.process_endpoint()) == (
+            assert (endpoint.actor, endpoint.listening_process_endpoint()) == (
                 "primary:a",
                 await world.first_host.endpoint(),
             )
             for caller in (dedicated, world.guest("replica:a:enam")):
-                assert await caller.ask_once("primary:a", append(1)) == append(1)
-            assert await primary.ask_once(dedicated.name, append(2)) == append(2)
+                assert await caller.request_over_new_connection("primary:a", append(1)) == append(1)
+            assert await primary.request_over_new_connection(dedicated.name, append(2)) == append(2)
             assert (len(primary.handled), world.first_host.handled) == (2, [])
 
             del world.first_host.guests["primary:a"]
@@ -143,19 +143,23 @@ def test_callers_share_a_failed_dial_for_a_while(monkeypatch: pytest.MonkeyPatch
     async def body() -> None:
         async with cluster() as world:
             guest = world.guest("primary:a")
-            monkeypatch.setattr(trunk_pool, "FAILED_DIAL_SECONDS", 3600)
+            monkeypatch.setattr(socket_pool, "DIAL_ERROR_CACHE_SECONDS", 3600)
             for _ in range(20):
                 with pytest.raises(Unreachable, match="no such service"):
                     await guest.dial("follower:dead")
             assert world.lookups == ["follower:dead"]
 
-            monkeypatch.setattr(trunk_pool, "FAILED_DIAL_SECONDS", 0.001)
+            monkeypatch.setattr(socket_pool, "DIAL_ERROR_CACHE_SECONDS", 0.001)
             for _ in range(2):  # the second follower has a new address
                 follower = Echo(FOLLOWER, world)
                 while not follower.handled:
-                    await asyncio.gather(guest.ask_once(FOLLOWER, append(1)), return_exceptions=True)
+                    await asyncio.gather(
+                        guest.request_over_new_connection(FOLLOWER, append(1)), return_exceptions=True
+                    )
                 await follower.stop()
-                await asyncio.gather(guest.ask_once(FOLLOWER, append(1)), return_exceptions=True)
+                await asyncio.gather(
+                    guest.request_over_new_connection(FOLLOWER, append(1)), return_exceptions=True
+                )
 
     run_on("uvloop", body)
 
@@ -166,9 +170,9 @@ def test_fence_within_a_handler_stops_all_further_requests_and_results(hosted: b
         async with cluster() as world:
             follower = Echo(FOLLOWER, world)
             fenced = world.guest("primary:a") if hosted else Echo("primary:a", world)
-            dialled = await fenced.dial(FOLLOWER, fenced.handle)
+            dialled = await fenced.dial(FOLLOWER, fenced.handle_request)
             await dialled.call(append(0))
-            connection = await world.client.connection("primary:a")
+            connection = await world.client.get_or_dial("primary:a")
             late: DeferredReply[Payload] = DeferredReply()
 
             def respond(connection: Connection, payload: Payload) -> Awaitable[Payload]:
@@ -185,17 +189,17 @@ def test_fence_within_a_handler_stops_all_further_requests_and_results(hosted: b
             assert [type(one) for one in replies] == [NoReply, NotPrimary, Unreachable]
             failure = decode_payload(await fenced.ask(encode_payload(append(4))))
             assert isinstance(failure, Failure)
-            assert isinstance(from_failure(failure), Unreachable)
+            assert isinstance(error_from_failure(failure), Unreachable)
             (accepted,) = (await follower._server).connections
             for refused in (accepted.call(append(5)), follower.dial("primary:a"), fenced.dial(FOLLOWER)):
                 with pytest.raises(Unreachable):
                     await refused
             assert fenced.handled == [append(1), append(2)]
 
-            dialled.post(append(6), lambda reply: None)  # as a primary releases its lease
+            dialled.send_with_callback(append(6), lambda reply: None)  # as a primary releases its lease
             await fenced.stop()
-            await accepted.closed
-            await connection.closed
+            await accepted.close_reason_future
+            await connection.close_reason_future
             assert follower.handled[-1] == append(6)
 
     run_on("uvloop", body)
@@ -223,7 +227,7 @@ def test_stop_works_at_once_twice_and_within_a_handler(
                 stopped.set()
 
             busy.respond = respond
-            kept, lost = [await world.client.connection(one.name) for one in (neighbour, busy)]
+            kept, lost = [await world.client.get_or_dial(one.name) for one in (neighbour, busy)]
             replies = await asyncio.gather(lost.call(append(1)), lost.call(append(2)), return_exceptions=True)
             assert all(isinstance(one, Error) for one in replies)
             await stopped.wait()
@@ -235,7 +239,7 @@ def test_stop_works_at_once_twice_and_within_a_handler(
 
 def test_queries_lists_a_query_without_statements() -> None:
     class Busy(Echo):
-        def under_way(self) -> Collection[tuple[Query, float]]:
+        def queries_in_progress(self) -> Collection[tuple[Query, float]]:
             return [(Query("db", Mode.BATCH, (), "", 1.0), 0.0)]
 
     async def body() -> None:
@@ -245,31 +249,31 @@ def test_queries_lists_a_query_without_statements() -> None:
     run_on("uvloop", body)
 
 
-def test_client_uses_one_trunk_and_one_lookup_for_all_guests_of_a_host() -> None:
+def test_client_uses_one_socket_and_one_lookup_for_all_guests_of_a_host() -> None:
     async def body() -> None:
         async with cluster() as world:
             names = [world.guest(f"primary:{number}").name for number in range(30)]
             tasks = len(asyncio.all_tasks())
-            for connection in await asyncio.gather(*(world.client.connection(name) for name in names)):
+            for connection in await asyncio.gather(*(world.client.get_or_dial(name) for name in names)):
                 assert await connection.call(query()) == query()
             assert world.lookups == [HOST]
-            assert len((await world.first_host._server).trunks) == 1
+            assert len((await world.first_host._server).multiplexed_sockets) == 1
             assert len(asyncio.all_tasks()) <= tasks
             await until(lambda: [*world.round_trips.shortest_ms()] == [HOST])
-            assert world.client.ask_blocking(names[0], query(), 1.0) is None
+            assert world.client.send_read_blocking(names[0], query(), 1.0) is None
             assert world.first_host.guests[names[0]].handled == [query()]  # type: ignore[attr-defined]
 
     run_on("uvloop", body)
 
 
 def test_client_closes_old_channels_unless_they_are_needed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(channels, "KEPT_CHANNELS", 4)
+    monkeypatch.setattr(channels, "MAX_OPEN_CHANNELS", 4)
 
     async def body() -> None:
         async with cluster() as world:
 
             async def used(name: str, *queries: Query) -> Connection:
-                connection = await world.client.connection(world.guest(f"primary:{name}").name)
+                connection = await world.client.get_or_dial(world.guest(f"primary:{name}").name)
                 for one in queries:
                     await connection.call(one)
                 return connection
@@ -278,12 +282,12 @@ def test_client_closes_old_channels_unless_they_are_needed(monkeypatch: pytest.M
             committed = await used("committed", query(transaction=b"t"), query(Mode.COMMIT, b"t"))
             waiting = await used("waiting", query())
             cast("Echo", world.services["primary:waiting"]).respond = lambda *_: DeferredReply[Payload]()
-            waiting.post(query(), lambda reply: None)
+            waiting.send_with_callback(query(), lambda reply: None)
             others = [await used(str(number), query()) for number in range(20)]
             assert (transaction.is_open, waiting.is_open, committed.is_open) == (True, True, False)
             assert not any(one.is_open for one in others[:16])
-            (trunk,) = (await world.first_host._server).trunks
-            await until(lambda: trunk.channel_count == len(world.client._channels) == 4)
+            (shared,) = (await world.first_host._server).multiplexed_sockets
+            await until(lambda: shared.channel_count == len(world.client._channels) == 4)
             assert not world.client._dial_tasks
 
     run_on("uvloop", body)
@@ -293,12 +297,12 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
     async def body() -> None:
         async with cluster() as world:
 
-            async def leave(service: Service) -> None:
-                connection = await world.client.acquire("primary:a", limits.CALL_SECONDS)
+            async def leave(service: ActorService) -> None:
+                connection = await world.client.acquire("primary:a", limits.ACTOR_CALL_TIMEOUT_SECONDS)
                 await connection.call(query())
                 assert cast("Echo", service).handled == [query()]
                 await service.stop()
-                await until(lambda: world.client.get("primary:a") is None)
+                await until(lambda: world.client.get_if_open("primary:a") is None)
 
             await leave(world.guest("primary:a"))
             dedicated = Echo("primary:a", world)
@@ -317,5 +321,5 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
 def test_round_trips_are_kept_for_a_bounded_number_of_actors() -> None:
     round_trips = RoundTripSamples(lambda: None)
     for number in range(latency.MAX_MEASURED_ACTORS + 10):
-        round_trips.record(f"primary:{number}", 1.0)
+        round_trips.record_durations(f"primary:{number}", 1.0)
     assert len(round_trips.shortest_ms()) == latency.MAX_MEASURED_ACTORS

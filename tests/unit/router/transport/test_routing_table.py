@@ -30,7 +30,7 @@ async def using(world: World, *names: str) -> None:
 
 
 def host_of(world: World, name: str) -> str | None:
-    route = world.runtime.routing.known(name)
+    route = world.runtime.routing_watcher.cached_route(name)
     return route and route.primary.host
 
 
@@ -80,7 +80,7 @@ def test_routing_actor_ignores_older_tables_and_changes_to_other_versions() -> N
     async def case(world: World) -> None:
         await using(world, "shop")
         await world.routing.publish(RoutingTable(1, {}))
-        await world.routing.publish(RoutingTable(4, {}, since=3, gone=("shop",)))
+        await world.routing.publish(RoutingTable(4, {}, base_version=3, removed_databases=("shop",)))
         await asyncio.sleep(1)
         assert (await world.routing.published(), host_of(world, "shop")) == (1, HOST)
 
@@ -95,7 +95,7 @@ def test_client_subscribes_again_at_a_new_routing_actor_which_keeps_the_policy()
         world.routing, world.version = Routing(world), 0
         await asyncio.sleep(25)
         assert host_of(world, "shop") == HOST, "an actor without a table withdraws no route"
-        assert vars(world.runtime.routing.policy)["near_ms"] == 77
+        assert vars(world.runtime.routing_watcher.policy)["near_ms"] == 77
         await world.add(database("shop", OTHER_HOST))
         await asyncio.sleep(0.1)
         assert host_of(world, "shop") == OTHER_HOST
@@ -109,7 +109,7 @@ def test_policy_that_cannot_be_loaded_is_replaced_by_the_default() -> None:
         with pytest.warns(RuntimeWarning, match="Queries use the nearest replica instead"):
             await asyncio.sleep(0.1)
         await using(world, "shop")
-        assert isinstance(world.runtime.routing.policy, Nearest)
+        assert isinstance(world.runtime.routing_watcher.policy, Nearest)
 
     in_world(case)
 
@@ -119,13 +119,13 @@ def test_stale_table_does_not_overwrite_a_route_from_the_registry() -> None:
         await world.add(database("shop"))
         world.catalogue["shop"] = database("shop", OTHER_HOST)
         for _ in range(100):
-            assert (await world.runtime.routing.entry("shop")).primary.host == OTHER_HOST
+            assert (await world.runtime.routing_watcher.get_route("shop")).primary.host == OTHER_HOST
             await asyncio.sleep(0.05)
         assert (world.calls["wake"], world.calls["lookup"]) == (1, 1)
         del world.catalogue["shop"]
         await world.publish(gone=("shop",))
         await asyncio.sleep(0.5)
-        assert world.runtime.routing.records["shop"].route is None
+        assert world.runtime.routing_watcher.records["shop"].route is None
 
     in_world(case)
 
@@ -163,7 +163,7 @@ def test_failed_host_causes_few_registry_calls_and_queries_resume_promptly() -> 
         world.down.add(HOST)
         queries = asyncio.gather(*map(world.query, names))
         await asyncio.sleep(9)
-        assert world.calls["wake"] + world.calls["report_missing"] <= 35
+        assert world.calls["wake"] + world.calls["report_primary_missing"] <= 35
         world.down.clear()
         await asyncio.wait_for(queries, 0.55)
 
@@ -171,15 +171,15 @@ def test_failed_host_causes_few_registry_calls_and_queries_resume_promptly() -> 
 
 
 def test_routes_are_bounded_and_a_route_in_use_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routing_table, "CLIENT_ROUTES", 10)
+    monkeypatch.setattr(routing_table, "MAX_ROUTES_PER_CLIENT", 10)
 
     async def case(world: World) -> None:
         await using(world, "hot")
         for number in range(100):
             await world.add(database(f"t{number}"))
             await world.query(f"t{number}")
-            assert world.caller.known("hot") is not None
-        assert len(world.runtime.routing.records) == 10
+            assert world.caller.cached_route("hot") is not None
+        assert len(world.runtime.routing_watcher.records) == 10
         await asyncio.sleep(1)
         sent = world.routes_sent
         await world.publish(gone=("t0",))
@@ -213,13 +213,18 @@ def test_region_without_a_replica_requests_only_a_nearer_one(region: str, wanted
 
 
 def test_file_of_a_hosted_replica_is_never_opened(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LocalReplicas, "_find", lambda *_: pytest.fail("searched for the file"))
+    monkeypatch.setattr(
+        LocalReplicas, "_open_replica_if_local", lambda *_: pytest.fail("searched for the file")
+    )
 
     async def case(world: World) -> None:
         await world.add(database("shop", HOST, OTHER_HOST))
         await world.nearest("shop")
         await asyncio.sleep(1)
-        route = await world.caller.route("shop")
-        assert (route.nearest[0], world.caller.replica_file(route)) == ("replica:shop:weur", None)
+        route = await world.caller.get_route("shop")
+        assert (route.actors_nearest_first[0], world.caller.replica_file(route)) == (
+            "replica:shop:weur",
+            None,
+        )
 
     in_world(case)

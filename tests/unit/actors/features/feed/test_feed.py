@@ -14,8 +14,8 @@ from tests.feed_mirror import Mirror
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.feed.buffer import ChangeBuffer
 from raylite.actors.features.feed.recorder import ChangeRecorder
-from raylite.actors.features.files.load import apply_load
-from raylite.actors.features.files.load_state import Load
+from raylite.actors.features.files.load import apply_uploaded_file
+from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.engine import Engine
@@ -35,11 +35,11 @@ from raylite.policies.errors import (
     StatementError,
     StorageFull,
 )
-from raylite.policies.features.feed import ALTER_FEED_SQL, CHANGES_TABLE, SETTINGS_TABLE, Alteration
+from raylite.policies.features.feed import ALTER_FEED_SQL, CHANGES_TABLE, SETTINGS_TABLE, FeedSettingsChange
 from raylite.policies.features.table_load import (
-    LENGTH_FIELD_BYTES,
-    STAGING_COLUMNS,
-    Chunk,
+    CHUNK_LENGTH_FIELD_BYTES,
+    STAGING_TABLE_COLUMNS_SQL,
+    RowChunk,
     StagedChunks,
     TableLoad,
 )
@@ -47,7 +47,7 @@ from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.features.vectors import CREATE_REQUESTS_TABLE_SQL
 from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
 from raylite.router.execution.results import TimedAnswer
-from raylite.router.features.feed.settings import feed_info
+from raylite.router.features.feed.settings import read_feed_info
 from raylite.router.features.feed.snapshot import take_snapshot
 from raylite.router.features.feed.streams import AsyncChanges
 from raylite.router.features.files.tables.upload import write_trailer
@@ -77,7 +77,9 @@ class Writer:
         self.alter(enable=("t",))
 
     def open(self):
-        self.engine = Engine.writer(str(self.folder / "db"), self._committed, extensions=WRITER_EXTENSIONS)
+        self.engine = Engine.open_writer(
+            str(self.folder / "db"), self._committed, extensions=WRITER_EXTENSIONS
+        )
 
     def _committed(self, frames, executions):
         self.commits += 1
@@ -96,14 +98,14 @@ class Writer:
         return self.run(sql, mode=mode, transaction=b"tx", step=step)
 
     def alter(self, **fields):
-        self.run(ALTER_FEED_SQL, params=(msgspec.json.encode(Alteration(**fields)).decode(),))
+        self.run(ALTER_FEED_SQL, params=(msgspec.json.encode(FeedSettingsChange(**fields)).decode(),))
 
     def load(self, sql):
         (self.folder / "file.sql").write_text(sql)
-        load = Load(self.folder / "file.sql", TransferFormat.SQL, lambda: None)
-        return load, apply_load(self.engine, load, SECONDS).error
+        load = FileLoadState(self.folder / "file.sql", TransferFormat.SQL, lambda: None)
+        return load, apply_uploaded_file(self.engine, load, SECONDS).error
 
-    async def ask(self, mode, statements, seconds, permit=None):
+    async def run_query(self, mode, statements, seconds, permit=None):
         execution = self.engine.execute(Query("id", mode, statements, "", SECONDS), SECONDS)
         if execution.error is not None:
             raise execution.error
@@ -123,7 +125,7 @@ class Writer:
         )
 
     def info(self):
-        return asyncio.run(feed_info(self))
+        return asyncio.run(read_feed_info(self))
 
     def mirror(self):
         async def take():
@@ -174,26 +176,30 @@ def write_in_calls(db):
 
 
 def write_in_table_load(db):
-    chunk = msgspec.msgpack.encode(Chunk(("id",), [1]))
-    (db.folder / "rows").write_bytes(len(chunk).to_bytes(LENGTH_FIELD_BYTES) + chunk)
+    chunk = msgspec.msgpack.encode(RowChunk(("id",), [1]))
+    (db.folder / "rows").write_bytes(len(chunk).to_bytes(CHUNK_LENGTH_FIELD_BYTES) + chunk)
     write_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}))
     assert (
-        apply_load(db.engine, Load(db.folder / "rows", TransferFormat.ROWS, lambda: None), SECONDS).error
+        apply_uploaded_file(
+            db.engine, FileLoadState(db.folder / "rows", TransferFormat.ROWS, lambda: None), SECONDS
+        ).error
         is None
     )
 
 
 def write_in_index_step(db):
     """The real indexer writes only tables that cannot join the feed."""
-    vectors = db.engine.extension(VectorExtension)
-    vectors._indexer.step = lambda: not db.engine.connection.execute("INSERT INTO t (id) VALUES (1)")
+    vectors = db.engine.get_extension(VectorExtension)
+    vectors._indexer.run_maintenance_step = lambda: (
+        not db.engine.connection.execute("INSERT INTO t (id) VALUES (1)")
+    )
     assert vectors.run_index_step(SECONDS, None).error is None
 
 
 WRITES = {
     "query": lambda db: db.run("INSERT INTO t (id) VALUES (1)"),
     "batch": lambda db: db.run("SELECT 1", "INSERT INTO t (id) VALUES (1)"),
-    "group": lambda db: db.engine.execute_group([query("INSERT INTO t (id) VALUES (1)")], SECONDS),
+    "group": lambda db: db.engine.execute_group_commit([query("INSERT INTO t (id) VALUES (1)")], SECONDS),
     "script": lambda db: db.script("INSERT INTO t (id) VALUES (1)"),
     "transaction": write_in_transaction,
     "call": write_in_calls,
@@ -216,9 +222,9 @@ def test_every_kind_of_write_reaches_the_feed_through_the_engines_transaction(db
 def test_group_commit_keeps_transactions_apart_and_forgets_a_rollback(db):
     inserts = [query(f"INSERT INTO t VALUES ({n}, {n})") for n in (1, 2)]
     with pytest.raises(GroupRolledBack):
-        db.engine.execute_group([*inserts, query("INSERT INTO t VALUES (3, 3), (4, 1)")], SECONDS)
+        db.engine.execute_group_commit([*inserts, query("INSERT INTO t VALUES (3, 3), (4, 1)")], SECONDS)
     before = db.commits
-    db.engine.execute_group(inserts, SECONDS)
+    db.engine.execute_group_commit(inserts, SECONDS)
     assert (db.summary(), db.commits - before) == ("insert:1; insert:2;", 1)
 
 
@@ -266,19 +272,21 @@ def test_script_commits_each_statement_with_its_changes(db):
 def test_sql_file_is_one_transaction_and_reports_only_its_own_rows(db):
     assert db.load("INSERT INTO t VALUES (8, 8); INSERT INTO t VALUES (9, 8)")[1] is not None
     load, error = db.load("INSERT INTO t VALUES (1, 1); ALTER TABLE t ADD b; INSERT INTO t VALUES (2, 2, 2);")
-    assert (error, load.changes, load.last_row_id) == (None, 2, 2)
+    assert (error, load.changed_row_count, load.last_row_id) == (None, 2, 2)
     assert db.summary() == "insert:1 schema:t insert:2;"
 
 
 def test_staged_load_records_the_target_and_never_the_staging_table(db):
-    staging, chunk = "_raylite_staging_0", msgspec.msgpack.encode(Chunk(("id",), [1, 2]))
-    db.script(f"DROP TABLE t; CREATE TABLE {staging} {STAGING_COLUMNS}")
+    staging, chunk = "_raylite_staging_0", msgspec.msgpack.encode(RowChunk(("id",), [1, 2]))
+    db.script(f"DROP TABLE t; CREATE TABLE {staging} {STAGING_TABLE_COLUMNS_SQL}")
     db.run(f"INSERT INTO {staging} (attempt, number, chunk) VALUES ('first', 0, ?)", params=(chunk,))
     with pytest.raises(NotAllowed, match="internal table"):
         db.alter(enable=(staging,))
     write_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}, StagedChunks(staging, {"first": 1})))
     assert (
-        apply_load(db.engine, Load(db.folder / "rows", TransferFormat.ROWS, lambda: None), SECONDS).error
+        apply_uploaded_file(
+            db.engine, FileLoadState(db.folder / "rows", TransferFormat.ROWS, lambda: None), SECONDS
+        ).error
         is None
     )
     assert db.summary() == "schema:t; schema:t insert:1 insert:2;"
@@ -410,7 +418,7 @@ def test_vector_indexer_does_not_revive_a_definition_that_was_rolled_back(db):
     db.run(CREATE_REQUESTS_TABLE_SQL)  # the indexer drops this table, which is one schema change
     with pytest.raises(StatementError):
         db.run("ALTER TABLE t RENAME TO u", "SELECT nothing")
-    assert db.engine.extension(VectorExtension).run_index_step(SECONDS, None).error is None
+    assert db.engine.get_extension(VectorExtension).run_index_step(SECONDS, None).error is None
     db.run("INSERT INTO t VALUES (1, 1)")
     assert db.summary() == "insert:1;"
 
@@ -441,7 +449,7 @@ def test_counters_do_not_show_the_feeds_own_writes(db):
     assert db.run(counters)[0].rows == [(29, 29, 29)]
     db.alter(keep_bytes=0)
     assert db.run(counters)[0].rows == [(29, 29, 29)]
-    assert db.engine.counters == (29, 29, 29)
+    assert db.engine.change_counters == (29, 29, 29)
     db.run("DELETE FROM t WHERE id < 0")
     assert db.run(counters)[0].rows == [(0, 29, 29)]
     db.run("DELETE FROM t WHERE id = 1")
@@ -499,7 +507,7 @@ def test_full_disk_under_the_buffer_rolls_back(db, monkeypatch):
 
 def test_feed_of_a_full_database_can_be_trimmed(db):
     db.run("INSERT INTO t VALUES (1, 0)")
-    db.engine.internal.execute(f"PRAGMA max_page_count={db.engine.page_count + 2}")
+    db.engine.internal_sql.execute(f"PRAGMA max_page_count={db.engine.page_count + 2}")
     for write in (lambda: db.run("UPDATE t SET a = 1"), lambda: db.alter(keep_seconds=3600)):
         with pytest.raises(StorageFull):
             [write() for _ in range(1000)]
@@ -574,7 +582,7 @@ def test_small_write_trims_only_a_part_of_a_large_backlog(db, monkeypatch):
     for n in range(10, 16):
         db.run(f"INSERT INTO t (id) VALUES ({n})")
         sizes.append(db.info().size_bytes)
-    assert 0 < sizes[0] - sizes[1] <= limits.FEED_TRIM_BYTES
+    assert 0 < sizes[0] - sizes[1] <= limits.FEED_EXTRA_TRIM_BYTES_PER_WRITE
     assert sizes[-1] < 1000
 
 
@@ -594,9 +602,11 @@ def test_disabling_keeps_the_history_and_enabling_again_marks_the_gap(db):
 def test_feed_without_tables_runs_no_statement_of_its_own(db, monkeypatch):
     db.alter(disable=("t",))
     db.run("INSERT INTO t (id) VALUES (1)")
-    for method in ("execute", "execute_with"):
-        monkeypatch.setattr(db.engine.internal, method, None)
-    monkeypatch.setattr(db.engine.extension(ChangeRecorder), "_tables", None)  # the hook would raise
+    for method in ("execute", "execute_with_params"):
+        monkeypatch.setattr(db.engine.internal_sql, method, None)
+    monkeypatch.setattr(
+        db.engine.get_extension(ChangeRecorder), "_recorded_tables", None
+    )  # the hook would raise
     db.run("INSERT INTO t (id) VALUES (2)")
     db.script("ALTER TABLE t ADD b; DELETE FROM t")
 
@@ -672,26 +682,26 @@ def test_tables_of_a_statement_come_from_the_state_of_its_select(db):
         db.run("UPDATE u SET x = 2", "UPDATE t SET a = 2")
 
     sink = SimpleNamespace(
-        check_space=lambda _: None,
-        check=lambda: None,
+        check_free_space=lambda _: None,
+        raise_if_closed=lambda: None,
         start=start,
         add=lambda rows, is_last: later.extend(rows),
     )
     statement = Statement("SELECT a FROM t", batch_bytes=1, tables=("t", "u"))
-    with closing(Engine.primary_reader(str(db.folder / "db"))) as reader:
+    with closing(Engine.open_primary_reader(str(db.folder / "db"))) as reader:
         execution = reader.execute(Query("id", Mode.RUN, (statement,), "", SECONDS), SECONDS, sink=sink)
     assert [*execution.results[0].rows, *later] == [(1,), (), (1, 1), (), (1,)]
 
 
 def test_snapshot_starts_again_if_a_column_changes_meanwhile(db, monkeypatch):
     db.run("INSERT INTO t VALUES (1, 2)")
-    ask, migrations = db.ask, ["ALTER TABLE t RENAME a TO b", "ALTER TABLE t ADD c"]
+    ask, migrations = db.run_query, ["ALTER TABLE t RENAME a TO b", "ALTER TABLE t ADD c"]
 
     async def migrate_first(mode, statements, seconds, permit=None):
         if mode is Mode.RUN and migrations:
             db.run(migrations.pop())
         return await ask(mode, statements, seconds)
 
-    monkeypatch.setattr(db, "ask", migrate_first)
+    monkeypatch.setattr(db, "run_query", migrate_first)
     mirror = db.mirror()
     assert (mirror.rows("t"), db.changes(mirror.cursor)) == ([{"id": 1, "b": 2, "c": None}], [])

@@ -54,7 +54,7 @@ FULL_TEXT_ROW = virtual_table_row("f", "CREATE VIRTUAL TABLE f USING fts5(body)"
 )
 def test_virtual_table_is_restored_for_every_connection(loading, tmp_path, layout):
     assert loading.load("CREATE TABLE other (a)") is None
-    with closing(Engine.primary_reader(str(tmp_path / "db"))) as reader:
+    with closing(Engine.open_primary_reader(str(tmp_path / "db"))) as reader:
         query = Query("test", Mode.RUN, (Statement("SELECT rowid FROM f('fox')"),), "", 10.0)
         assert reader.execute(query, 10.0).error is not None
         assert (
@@ -127,7 +127,7 @@ def test_storage_settings_and_vacuum_are_skipped(loading):
         "wal_checkpoint",
     )
     assert loading.load("".join(f"PRAGMA {one};" for one in settings) + "CREATE TABLE t (a); VACUUM;") is None
-    assert loading.engine.internal.execute("PRAGMA journal_mode; PRAGMA synchronous") == [("wal",), (0,)]
+    assert loading.engine.internal_sql.execute("PRAGMA journal_mode; PRAGMA synchronous") == [("wal",), (0,)]
 
 
 @pytest.mark.parametrize("rows_per_insert", [1, 200])
@@ -200,7 +200,7 @@ def test_results_are_kept_for_the_first_statements_and_for_queries(loading, monk
 def test_sqlite_file_with_a_violated_check_is_not_called_corrupt(loading, tmp_path):
     assert loading.load("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE t") is None
     load = loading.file("")
-    load.kind = TransferFormat.SQLITE
+    load.file_format = TransferFormat.SQLITE
     with closing(apsw.Connection(str(load.path))) as source:
         source.execute(
             "PRAGMA ignore_check_constraints=ON; CREATE TABLE t (a CHECK (a > 0)); INSERT INTO t VALUES (0)"

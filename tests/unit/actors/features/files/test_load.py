@@ -11,8 +11,8 @@ import pytest
 from tests.unit.actors.sqlite.test_engine import Database, batch
 
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
-from raylite.actors.features.files.load import apply_load
-from raylite.actors.features.files.load_state import Load
+from raylite.actors.features.files.load import apply_uploaded_file
+from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
@@ -38,20 +38,20 @@ class Loading:
         self._folder = folder
         (folder / "db").write_bytes(EMPTY_DATABASE)
         self.commits: list[int] = []
-        self.engine = Engine.writer(
+        self.engine = Engine.open_writer(
             str(folder / "db"), lambda frames, _: self.commits.append(frames), extensions=WRITER_EXTENSIONS
         )
 
     def load(self, sql: str, seconds: float = 30.0, refusal: Error | None = None) -> Error | None:
         return self.apply(self.file(sql), seconds, refusal)
 
-    def file(self, sql: str, check: Callable[[], None] = lambda: None) -> Load:
+    def file(self, sql: str, check: Callable[[], None] = lambda: None) -> FileLoadState:
         path = self._folder / "file.sql"
         path.write_text(sql)
-        return Load(path, TransferFormat.SQL, check)
+        return FileLoadState(path, TransferFormat.SQL, check)
 
-    def apply(self, load: Load, seconds: float = 30.0, refusal: Error | None = None) -> Error | None:
-        execution = apply_load(self.engine, load, seconds, refusal)
+    def apply(self, load: FileLoadState, seconds: float = 30.0, refusal: Error | None = None) -> Error | None:
+        execution = apply_uploaded_file(self.engine, load, seconds, refusal)
         assert execution.results == []
         return execution.error
 
@@ -72,7 +72,7 @@ def test_all_of_a_file_is_one_commit(loading: Loading) -> None:
     )
     assert loading.apply(load) is None
     assert len(loading.commits) == 1
-    assert (load.done, load.statements) == (load.path.stat().st_size, 50_002)
+    assert (load.applied_bytes, load.statement_count) == (load.path.stat().st_size, 50_002)
     assert loading.rows("SELECT count(*) FROM t") == [(50_001,)]
 
 
@@ -207,14 +207,18 @@ def test_a_sqlite_file_is_adopted_whole_or_not_at_all(loading: Loading, tmp_path
         if len(calls) > 4:
             raise Interrupted("the test")
 
-    assert isinstance(loading.apply(Load(source, TransferFormat.SQLITE, stop_in_the_middle)), Interrupted)
+    assert isinstance(
+        loading.apply(FileLoadState(source, TransferFormat.SQLITE, stop_in_the_middle)), Interrupted
+    )
     refusal = NoQuorum("test", 1, 3)
-    assert loading.apply(Load(source, TransferFormat.SQLITE, lambda: None), refusal=refusal) is refusal
+    assert (
+        loading.apply(FileLoadState(source, TransferFormat.SQLITE, lambda: None), refusal=refusal) is refusal
+    )
     assert loading.commits == []
     assert loading.rows("SELECT count(*) FROM sqlite_schema") == [(0,)]
-    load = Load(source, TransferFormat.SQLITE, lambda: None)
+    load = FileLoadState(source, TransferFormat.SQLITE, lambda: None)
     assert loading.apply(load) is None
-    assert (len(loading.commits), load.done) == (1, source.stat().st_size)
+    assert (len(loading.commits), load.applied_bytes) == (1, source.stat().st_size)
     assert loading.rows("SELECT length(b) FROM big") == [(8_000_000,)]
     assert isinstance(loading.apply(load), NotAllowed)
     assert loading.engine.integrity_check() == []
@@ -233,7 +237,7 @@ def test_a_sqlite_file_that_was_adopted_is_not_said_to_be_given_up(loading: Load
             if next(left, None) is None:
                 raise Interrupted("the test")
 
-        error = loading.apply(Load(source, TransferFormat.SQLITE, stop))
+        error = loading.apply(FileLoadState(source, TransferFormat.SQLITE, stop))
         assert (error is None) == bool(loading.commits)
         if error is None:
             return

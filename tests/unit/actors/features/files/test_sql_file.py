@@ -13,7 +13,7 @@ from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, StatementError
 from raylite.policies.sql import splitting
 from raylite.policies.sql.splitting import file_statements, statements
-from raylite.policies.sql.tokens import trimmed
+from raylite.policies.sql.tokens import strip_trailing_comments
 
 TRIGGER = (
     "create /* x; */ trigger t after insert on a begin select ';' ; select case 1 when 1 then 2 end; end ;"
@@ -103,7 +103,7 @@ def test_semicolons_in_strings_comments_and_triggers_end_nothing() -> None:
 
 def test_a_text_tells_its_line_and_how_far_it_goes() -> None:
     data = "\ufeffSELECT 'é\n';\nSELECT 2;".encode()
-    assert [(one.sql, one.line, one.end) for one in texts(Dripping(data, 1))] == [
+    assert [(one.sql, one.line, one.file_end_offset) for one in texts(Dripping(data, 1))] == [
         ("SELECT 'é\n';", 1, len(data) - 10),
         ("\nSELECT 2;", 3, len(data)),
     ]
@@ -127,8 +127,10 @@ def test_long_insert_is_split_like_a_short_one(text: str, block: int) -> None:
 
 def test_long_insert_is_scanned_once(monkeypatch: pytest.MonkeyPatch) -> None:
     scanned: list[int] = []
-    end_comments = splitting._end_comments
-    monkeypatch.setattr(splitting, "_end_comments", lambda sql: scanned.append(len(sql)) or end_comments(sql))
+    end_comments = splitting._terminate_comments_at_lone_cr
+    monkeypatch.setattr(
+        splitting, "_terminate_comments_at_lone_cr", lambda sql: scanned.append(len(sql)) or end_comments(sql)
+    )
     monkeypatch.setattr(limits, "SQL_BYTES", 1000)
     sql = f"INSERT INTO t VALUES ('{'x;' * 50_000}');"
     assert cut(sql, 500) == [sql]
@@ -173,13 +175,13 @@ def test_a_nul_character_is_refused() -> None:
     ],
 )
 def test_a_statement_without_what_follows_it(text: str, left: str) -> None:
-    assert trimmed(text) == left
+    assert strip_trailing_comments(text) == left
 
 
 def test_a_text_of_comments_is_read_once() -> None:
     """Each comment that was looked at anew, to the end of the text, took minutes of everybody's time."""
     text = "SELECT 1 " + "/**/" * 100_000 + "+1"
-    assert trimmed(text) == text
+    assert strip_trailing_comments(text) == text
 
 
 def test_trigger_after_a_byte_order_mark_is_not_split() -> None:

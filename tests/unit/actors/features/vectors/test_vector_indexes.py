@@ -15,8 +15,8 @@ import pytest
 from tests.vector_data import DIMENSIONS, nearest, vectors
 
 from raylite.actors.features.extensions import READER_EXTENSIONS, WRITER_EXTENSIONS
-from raylite.actors.features.files.load import apply_load
-from raylite.actors.features.files.load_state import Load
+from raylite.actors.features.files.load import apply_uploaded_file
+from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.vectors import schema
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.sqlite.engine import Engine
@@ -30,11 +30,15 @@ from raylite.policies.errors import (
     PartlyApplied,
     StatementError,
 )
-from raylite.policies.features.feed import ALTER_FEED_SQL, Alteration
+from raylite.policies.features.feed import ALTER_FEED_SQL, FeedSettingsChange
 from raylite.policies.features.transfer import TransferFormat
-from raylite.policies.features.vectors import CREATE_REQUESTS_TABLE_SQL, REQUESTS_TABLE, IndexRequest
+from raylite.policies.features.vectors import (
+    CREATE_REQUESTS_TABLE_SQL,
+    INDEX_REQUESTS_TABLE,
+    VectorIndexRequest,
+)
 from raylite.policies.query import Dialect, Mode, Query, Statement
-from raylite.router.features.vectors.search import search_statement
+from raylite.router.features.vectors.search import build_search_statement
 from raylite.router.features.vectors.training import train
 
 FIXTURE = Path(__file__).parents[4] / "releases" / "vector-index-0.2.0.db.gz"
@@ -44,7 +48,7 @@ VEC1 = "_raylite_vector_1"
 
 @cache
 def trained():
-    return train(IndexRequest("docs", "e", "cosine", DIMENSIONS), vectors(ROWS), ROWS, lambda: None)
+    return train(VectorIndexRequest("docs", "e", "cosine", DIMENSIONS), vectors(ROWS), ROWS, lambda: None)
 
 
 class Database:
@@ -54,7 +58,7 @@ class Database:
         self.open()
 
     def open(self):
-        self.engine = Engine.writer(str(self.path), extensions=WRITER_EXTENSIONS)
+        self.engine = Engine.open_writer(str(self.path), extensions=WRITER_EXTENSIONS)
 
     def execute(self, statement, mode=Mode.RUN, engine=None, **options):
         execution = (engine or self.engine).execute(Query("d", mode, (statement,), "", 60.0, **options), 60.0)
@@ -77,23 +81,23 @@ class Database:
     def request(self, request):
         self.rows(CREATE_REQUESTS_TABLE_SQL)
         self.rows(
-            f"INSERT INTO {REQUESTS_TABLE} VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            f"INSERT INTO {INDEX_REQUESTS_TABLE} VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
             *msgspec.structs.astuple(request),
         )
 
     def steps(self):
         """Yield the error of each step of the indexer."""
         for _ in range(100):
-            if not self.engine.extension(VectorExtension).is_due:
+            if not self.engine.get_extension(VectorExtension).has_indexing_work:
                 return
-            yield self.engine.extension(VectorExtension).run_index_step(60.0, None).error
+            yield self.engine.get_extension(VectorExtension).run_index_step(60.0, None).error
         raise AssertionError("the indexer does not finish")
 
     def settle(self):
         assert not any(self.steps())
 
     def search(self, query, k=10, where=None, engine=None, table="docs", column="e"):
-        statement = search_statement(table, column, query, k, where, (), ["_rowid_"], None, 1.0, False)
+        statement = build_search_statement(table, column, query, k, where, (), ["_rowid_"], None, 1.0, False)
         return [row[0] for row in self.execute(statement, engine=engine).rows]
 
     def candidates(self, query, **options):
@@ -113,7 +117,9 @@ class Database:
         self.open()
 
     def load(self, path, kind):
-        if (error := apply_load(self.engine, Load(path, kind, lambda: None), 60.0).error) is not None:
+        if (
+            error := apply_uploaded_file(self.engine, FileLoadState(path, kind, lambda: None), 60.0).error
+        ) is not None:
             raise error
 
 
@@ -163,13 +169,13 @@ def test_search_reranks_a_small_part_of_the_table_on_every_kind_of_connection(db
     db.engine.checkpoint_passive()
     path = str(db.path)
     for open_reader in (
-        Engine.replica_reader,
-        Engine.primary_reader,
-        Engine.in_process_reader,
-        Engine.past_state_reader,
+        Engine.open_replica_reader,
+        Engine.open_primary_reader,
+        Engine.open_in_process_reader,
+        Engine.open_immutable_reader,
     ):
         reader = open_reader(
-            db.path if open_reader == Engine.past_state_reader else path, extensions=READER_EXTENSIONS
+            db.path if open_reader == Engine.open_immutable_reader else path, extensions=READER_EXTENSIONS
         )
         with closing(reader):
             assert db.candidates(query, engine=reader) == db.candidates(query)
@@ -179,7 +185,7 @@ def test_search_reranks_a_small_part_of_the_table_on_every_kind_of_connection(db
 def test_database_without_an_index_never_runs_the_indexer(tmp_path):
     db = filled(tmp_path / "db", 300)
     db.script("CREATE INDEX i ON docs (e); DROP INDEX i")
-    assert not db.engine.extension(VectorExtension).is_due
+    assert not db.engine.get_extension(VectorExtension).has_indexing_work
 
 
 def test_writes_are_found_before_and_after_the_indexer_has_run(db, stored):
@@ -235,7 +241,7 @@ def test_recent_matches_do_not_hide_better_ones_in_distant_buckets(db, stored):
 
 
 def test_build_runs_in_bounded_steps_while_writes_and_searches_continue(db, stored, monkeypatch):
-    monkeypatch.setattr(limits, "VECTOR_STEP_ROWS", 200)
+    monkeypatch.setattr(limits, "VECTOR_BUILD_STEP_ROWS", 200)
     db.request(trained())
     for number, error in enumerate(db.steps()):
         assert error is None
@@ -254,25 +260,29 @@ def test_build_runs_in_bounded_steps_while_writes_and_searches_continue(db, stor
 
 
 def test_step_writes_nothing_while_writes_are_refused(db):
-    db.request(IndexRequest("docs", "e"))
+    db.request(VectorIndexRequest("docs", "e"))
     refusal = NoQuorum("d", 1, 3)
-    assert db.engine.extension(VectorExtension).run_index_step(60.0, refusal).error is refusal
+    assert db.engine.get_extension(VectorExtension).run_index_step(60.0, refusal).error is refusal
     assert db.candidates(vectors(1)[0])
 
 
 def test_step_can_be_interrupted_anywhere(db, monkeypatch):
     """vec1 frees memory twice if its write at a savepoint is interrupted."""
-    monkeypatch.setattr(limits, "VECTOR_PENDING_ROWS", 1)
+    monkeypatch.setattr(limits, "VECTOR_INDEX_UPDATE_THRESHOLD_ROWS", 1)
     db.rows("UPDATE docs SET e = (SELECT e FROM docs WHERE rowid = 9) WHERE rowid < 4")
-    db.engine.extension(VectorExtension).is_due = True
+    db.engine.get_extension(VectorExtension).has_indexing_work = True
     for allowed in itertools.count(0, 3):
         calls = itertools.count()
 
         def interrupts(allowed=allowed, calls=calls):
-            return next(calls) == allowed and not db.engine.commits.begun > db.engine.commits.ended
+            return (
+                next(calls) == allowed
+                and not db.engine.commit_notifier.started_commit_count
+                > db.engine.commit_notifier.finished_commit_count
+            )
 
         db.engine.connection.set_progress_handler(interrupts, 1)
-        if db.engine.extension(VectorExtension).run_index_step(60.0, None).error is None:
+        if db.engine.get_extension(VectorExtension).run_index_step(60.0, None).error is None:
             break
     db.engine.connection.set_progress_handler(None)
     assert allowed > 300
@@ -357,7 +367,7 @@ WAYS = pytest.mark.parametrize("way", ["script", "file", "transaction", "batch",
 @pytest.mark.parametrize("has_feed", [False, True])
 def test_table_is_writable_directly_after_a_legacy_rename(db, way, has_feed):
     if has_feed:
-        db.rows(ALTER_FEED_SQL, msgspec.json.encode(Alteration(enable=("docs",))).decode())
+        db.rows(ALTER_FEED_SQL, msgspec.json.encode(FeedSettingsChange(enable=("docs",))).decode())
     [new] = vectors(1, seed=5)
     run_as(
         db, way, *LEGACY_RENAME, f"REPLACE INTO papers (rowid, name, e) VALUES (5000, '7', {literal(new)})"
@@ -404,7 +414,7 @@ def test_triggers_of_the_index_stay_first(db, action, start):
 
 @pytest.mark.parametrize("options", [{}, {"mode": Mode.SCRIPT}, {"transaction": b"tx"}])
 def test_statement_is_undone_if_the_index_cannot_follow_it(db, monkeypatch, options):
-    monkeypatch.setattr(schema, "trigger_statements", lambda *_: ["SELECT no_such_column"])
+    monkeypatch.setattr(schema, "trigger_renewal_statements", lambda *_: ["SELECT no_such_column"])
     with pytest.raises(StatementError):
         db.rows(IGNORING.format("INSERT"), **options)
     assert db.rows("SELECT name FROM sqlite_schema WHERE name = 'audit'") == []
@@ -421,10 +431,10 @@ def test_waiting_request_gives_searches_its_metric(tmp_path):
     db.script("CREATE TABLE docs (e)")
     db.rows("INSERT INTO docs VALUES (vec1_from_json('[9, 0]')), (vec1_from_json('[1, 0.5]'))")
     assert db.search([1, 0], 1) == [1]
-    db.request(IndexRequest("DOCS", "E", "l2", 2))
+    db.request(VectorIndexRequest("DOCS", "E", "l2", 2))
     assert db.search([1, 0], 1) == [2]
     db.settle()
-    db.request(IndexRequest("docs", "e", "cosine", 2))
+    db.request(VectorIndexRequest("docs", "e", "cosine", 2))
     assert db.search([1, 0], 1) == [2], "the previous index serves until the new one exists"
 
 
@@ -436,7 +446,7 @@ def test_waiting_request_follows_a_rename(tmp_path, way):
         way,
         "CREATE TABLE docs (a, e, z)",
         CREATE_REQUESTS_TABLE_SQL,
-        f"INSERT INTO {REQUESTS_TABLE} VALUES ('docs', 'e', 'l2', 2, 0, 0, 0, 1, NULL)",
+        f"INSERT INTO {INDEX_REQUESTS_TABLE} VALUES ('docs', 'e', 'l2', 2, 0, 0, 0, 1, NULL)",
         "ALTER TABLE docs DROP a",
         "ALTER TABLE docs RENAME TO papers",
         "ALTER TABLE papers RENAME e TO v",
@@ -458,8 +468,8 @@ def test_sql_cannot_reach_vec1(db):
         f"SELECT 1 FROM other, '{VEC1}'(zeroblob(64), 1)",
         f"DROP TRIGGER {VEC1}_insert",
         f"DROP TABLE [{VEC1}_base]",
-        f"ALTER TABLE other RENAME TO {REQUESTS_TABLE}",
-        f"CREATE TABLE {REQUESTS_TABLE} (a)",
+        f"ALTER TABLE other RENAME TO {INDEX_REQUESTS_TABLE}",
+        f"CREATE TABLE {INDEX_REQUESTS_TABLE} (a)",
         f"CREATE TABLE child (a REFERENCES {VEC1}_idx ON DELETE CASCADE)",
         f"CREATE TRIGGER t AFTER INSERT ON other BEGIN DELETE FROM {VEC1}_idx; END",
         f"CREATE VIEW w AS SELECT * FROM {VEC1}",
@@ -513,7 +523,7 @@ def test_malformed_requests_are_discarded(db):
     before = db.indexes()
     db.rows(CREATE_REQUESTS_TABLE_SQL)
     db.rows(
-        f"""INSERT INTO {REQUESTS_TABLE} VALUES (NULL, 1, 2, 3, 4, 5, 6, 7, 8),
+        f"""INSERT INTO {INDEX_REQUESTS_TABLE} VALUES (NULL, 1, 2, 3, 4, 5, 6, 7, 8),
         (CAST(x'ff' AS TEXT), 'e', 'l2', 2, 0, 0, 0, 1, 0),
         ('docs', 'e', 'l2', 1e9, 0, 0, 0, 1, NULL), ('missing', 'e', 'l2', 2, 0, 0, 0, 1, NULL),
         ('{VEC1}_base', 'vector', 'l2', 2, 0, 0, 0, 1, NULL), ('sqlite_schema', 'sql', 'l2', 2, 0, 0, 0, 1, NULL)"""
@@ -599,7 +609,7 @@ def test_triggers_that_an_earlier_release_left_behind_in_a_rename_are_renewed(co
 def test_rows_that_a_trigger_kept_from_an_earlier_release_are_indexed(released):
     db, stored = released
     db.engine.close()
-    with closing(Engine.writer(str(db.path), extensions=READER_EXTENSIONS)) as unaware:
+    with closing(Engine.open_writer(str(db.path), extensions=READER_EXTENSIONS)) as unaware:
         # Like release 0.2.0, this writer never renews triggers.
         db.rows(IGNORING.format("INSERT"), engine=unaware)
         db.rows("INSERT INTO docs (rowid, e) VALUES (5000, ?)", -stored[1], engine=unaware)

@@ -10,7 +10,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.folder_store import FolderStore, open_store
 from raylite.policies.errors import Error, NotAllowed
 from raylite.policies.regions import Regions
-from raylite.policies.system import FollowerSite, Node, Settings
+from raylite.policies.system import FollowerLocation, Node, Settings
 from raylite.router.cli.lifecycle import cluster
 from raylite.router.cli.main import main
 
@@ -19,11 +19,11 @@ from raylite.router.cli.main import main
 def up(tmp_path, monkeypatch):
     """Run the command on a cluster whose node `b` has the given fault. Node `c` has no follower."""
     cold = tmp_path / "cold"
-    marker.claim(open_store(str(cold)), marker.OwnerMarker("id"))
+    marker.claim_store(open_store(str(cold)), marker.OwnerMarker("id"))
     settings = Settings("id", str(tmp_path), b"", Regions(), cold=str(cold))
-    sites = [FollowerSite("follower:0", "a", "local"), FollowerSite("follower:1", "b", "local")]
+    sites = [FollowerLocation("follower:0", "a", "local"), FollowerLocation("follower:1", "b", "local")]
     monkeypatch.setenv("RAY_ADDRESS", "nowhere")
-    monkeypatch.setattr(nodes, "load_plan", lambda: SimpleNamespace(settings=settings, sites=sites))
+    monkeypatch.setattr(nodes, "load_registry_plan", lambda: SimpleNamespace(settings=settings, sites=sites))
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "abc"])
     monkeypatch.setattr(cluster, "_start_cluster", lambda path, _, __, start: ("", start(path, (), None)))
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
@@ -47,7 +47,7 @@ def up(tmp_path, monkeypatch):
 
 
 def unshared(cold):
-    (cold / marker.NAME).unlink()
+    (cold / marker.FIRST_MARKER_NAME).unlink()
 
 
 def test_access_from_every_node_passes(up):

@@ -63,7 +63,7 @@ def test_invalid_setting_fails_before_ray_starts(up, assignment):
 
 def test_option_reaches_the_new_system(up, tmp_path, monkeypatch):
     started = {}
-    monkeypatch.setattr(system, "running_settings", lambda: None)
+    monkeypatch.setattr(system, "running_system_settings", lambda: None)
     monkeypatch.setattr(system, "start_system", lambda *_, **options: started.update(options))
     monkeypatch.setattr(cluster, "_start_cluster", lambda path, _, __, start: ("", start(path, (), None)))
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
@@ -81,8 +81,10 @@ def test_placement_option_is_a_setting(up, monkeypatch):
 def test_running_system_refuses_a_different_value(up, monkeypatch):
     monkeypatch.setattr(cluster, "running", lambda _: system.ClusterFile("nowhere", "", (1,)))
     monkeypatch.setattr(system, "join", lambda _: None)
-    monkeypatch.setattr(system, "leave", lambda: None)
-    monkeypatch.setattr(system, "running_settings", lambda: SimpleNamespace(config=Config(result_rows=10)))
+    monkeypatch.setattr(system, "disconnect_from_ray", lambda: None)
+    monkeypatch.setattr(
+        system, "running_system_settings", lambda: SimpleNamespace(config=Config(result_rows=10))
+    )
     assert up().exit_code == up("--set", "result_rows=10").exit_code == 0
     result = up("--set", "result_rows=20")
     assert result.exit_code != 0
@@ -102,8 +104,8 @@ def test_running_system_refuses_an_option_that_it_would_ignore(up, monkeypatch, 
     running = Settings("id", "", b"", Regions(), virtual=("enam", "weur"), hibernate_seconds=15)
     monkeypatch.setattr(cluster, "running", lambda _: system.ClusterFile("nowhere", "", (1,)))
     monkeypatch.setattr(system, "join", lambda _: None)
-    monkeypatch.setattr(system, "leave", lambda: None)
-    monkeypatch.setattr(system, "running_settings", lambda: running)
+    monkeypatch.setattr(system, "disconnect_from_ray", lambda: None)
+    monkeypatch.setattr(system, "running_system_settings", lambda: running)
     assert up().exit_code == up(option, same).exit_code == 0
     assert f"changing {option} and --wan while" in up(option, different, "--wan").stderr
 
@@ -119,8 +121,8 @@ def test_ports_for_ray_are_free_on_its_address_and_not_ephemeral(monkeypatch):
     assert all(20_000 <= port < 32_768 for port in ports)
     with socket.socket() as taken:
         taken.bind(("127.0.0.2", 0))
-        monkeypatch.setattr(cluster, "_PORTS", [taken.getsockname()[1]])
-        monkeypatch.setattr(cluster, "_PORT_PROBES", 1)
+        monkeypatch.setattr(cluster, "_HEAD_NODE_PORT_RANGE", [taken.getsockname()[1]])
+        monkeypatch.setattr(cluster, "_MAX_PORT_PROBES", 1)
         with pytest.raises(Error, match="too few free ports"):
             cluster.free_ports(1, "127.0.0.2")
 

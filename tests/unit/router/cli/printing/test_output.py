@@ -14,12 +14,19 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli import session
-from raylite.router.cli.printing.output import names, note, problem, show, table
+from raylite.router.cli.printing.output import print_error, print_fields, print_names, print_note, table
 from raylite.router.cli.printing.progress import reserve_stdout
 from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.insights import QueryInsight
-from raylite.router.cli.status.reports import actors, databases, insights, queries, replaced, system
+from raylite.router.cli.status.reports import (
+    print_databases,
+    print_query_insights,
+    print_replaced_followers,
+    print_running_queries,
+    print_system_status,
+    render_actor_table,
+)
 
 PLACE = str(Bookmark(12, 34_567, b"four", bytes(12)))
 STATUSES = [
@@ -36,7 +43,7 @@ STATUSES = [
 
 def shown(width: int, statuses: list[ActorStatus] = STATUSES) -> list[str]:
     text = StringIO()
-    Console(file=text, width=width).print(actors(statuses))
+    Console(file=text, width=width).print(render_actor_table(statuses))
     return text.getvalue().splitlines()
 
 
@@ -76,8 +83,8 @@ def test_what_ray_prints_meanwhile_is_not_among_what_a_command_prints(
 ) -> None:
     with reserve_stdout():
         print("(raylet) a node is dead")
-        show({"answer": 42}, as_json=True)
-    show({"answer": 43}, as_json=True)
+        print_fields({"answer": 42}, as_json=True)
+    print_fields({"answer": 43}, as_json=True)
     printed = capsys.readouterr()
     assert "raylet" in printed.err
     assert [line for line in printed.out.split() if line.strip("{}")] == [
@@ -92,8 +99,8 @@ def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureF
     text = "[draft] :smile: see [/etc/hosts]"
     with reserve_stdout():
         table([{"[bold]title": text}], as_json=False)
-        show({"path": text}, as_json=False)
-    problem(StatementError(text))
+        print_fields({"path": text}, as_json=False)
+    print_error(StatementError(text))
     printed = capsys.readouterr()
     assert "[bold]title" in printed.out
     assert printed.out.count(text) == 2
@@ -102,7 +109,7 @@ def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureF
 
 def test_client_sql_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     with reserve_stdout():
-        queries([QueryInFlight(1, "primary:shop", "SELECT '\x1b[2J'", 1.0)], as_json=False)
+        print_running_queries([QueryInFlight(1, "primary:shop", "SELECT '\x1b[2J'", 1.0)], as_json=False)
     assert r"SELECT '\x1b[2J'" in capsys.readouterr().out
 
 
@@ -110,15 +117,15 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
     text = "a\x1b[2J\r\x07\x9bz"
     with reserve_stdout():
         table([{text: text}], as_json=False)
-        show({"path": text}, as_json=False)
-        names("applied", [text], as_json=False)
-        insights([QueryInsight(runs=1, scans=(text,), index=text)], as_json=False)
-        note(text)
-        problem(StatementError(text))
+        print_fields({"path": text}, as_json=False)
+        print_names("applied", [text], as_json=False)
+        print_query_insights([QueryInsight(runs=1, scans=(text,), index=text)], as_json=False)
+        print_note(text)
+        print_error(StatementError(text))
     printed = "".join(capsys.readouterr())
     assert printed.count(r"a\x1b[2J\r\x07\x9bz") == 8
     with reserve_stdout():
-        show({"path": text}, as_json=True)
+        print_fields({"path": text}, as_json=True)
     document = capsys.readouterr().out
     assert document.isascii()
     assert json.loads(document) == {"path": text}
@@ -127,10 +134,10 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
 def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
     text = " ".join(["word"] * 100)
     with reserve_stdout():
-        queries([QueryInFlight(1, "primary:shop", text, 1.0)], as_json=False)
-        insights([QueryInsight(runs=1, text=text, index=text)], as_json=False)
-        names("applied", [text], as_json=False)
-        problem(StatementError(text))
+        print_running_queries([QueryInFlight(1, "primary:shop", text, 1.0)], as_json=False)
+        print_query_insights([QueryInsight(runs=1, text=text, index=text)], as_json=False)
+        print_names("applied", [text], as_json=False)
+        print_error(StatementError(text))
     assert "".join(capsys.readouterr()).count(text) == 5
 
 
@@ -138,7 +145,7 @@ def test_replica_without_a_process_is_reported_as_starting(capsys: pytest.Captur
     missing = ("follower:1", "replica:shop:weur", "replica:shop:apac")
     starting = session._starting_replicas(missing, {"replica:shop:apac"})
     with reserve_stdout():
-        system(SystemStatus((), missing, 0, starting=starting), as_json=False)
+        print_system_status(SystemStatus((), missing, 0, starting=starting), as_json=False)
     assert capsys.readouterr().out.splitlines()[:3] == [
         "follower:1 does not respond",
         "replica:shop:weur is starting",
@@ -165,26 +172,26 @@ def test_status_states_the_fault_tolerance(
     nodes: int, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with reserve_stdout():
-        system(SystemStatus((), (), nodes), as_json=False)
+        print_system_status(SystemStatus((), (), nodes), as_json=False)
     assert " ".join(capsys.readouterr().out.split()).endswith(expected)
 
 
 def test_labels_replace_keys_for_people_but_not_in_json(capsys: pytest.CaptureFixture[str]) -> None:
     facts: dict[str, object] = {"asleep": True, "served_by": "primary:shop"}
     with reserve_stdout():
-        show(facts, as_json=False)
+        print_fields(facts, as_json=False)
     assert capsys.readouterr().out == "hibernating: yes\nserved by: primary:shop\n"
     with reserve_stdout():
-        show(facts, as_json=True)
+        print_fields(facts, as_json=True)
     assert json.loads(capsys.readouterr().out) == facts
 
 
 @pytest.mark.parametrize(
     ("print_nothing", "expected"),
     [
-        (partial(databases, []), "There are no databases. Run `raylite create NAME` to create one."),
-        (partial(queries, []), "No queries are running."),
-        (partial(replaced, {}), "No followers needed to be moved."),
+        (partial(print_databases, []), "There are no databases. Run `raylite create NAME` to create one."),
+        (partial(print_running_queries, []), "No queries are running."),
+        (partial(print_replaced_followers, {}), "No followers needed to be moved."),
     ],
     ids=["list", "queries", "rebalance"],
 )

@@ -8,14 +8,14 @@ import pytest
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.cli.shell import history, script
-from raylite.router.cli.shell.history import PrivateHistory, history_path
-from raylite.router.cli.shell.script import entries, is_complete, read_lines, split_at_line_feeds
+from raylite.router.cli.shell.history import OwnerOnlyHistoryFile, history_path
+from raylite.router.cli.shell.script import is_complete, read_lines, split_at_line_feeds, split_script
 
 TRIGGER = "CREATE TRIGGER x AFTER INSERT ON t BEGIN\nSELECT 1;\nEND;"
 
 
 def split(text):
-    return [(one.line, one.text.strip()) for one in entries(split_at_line_feeds(text))]
+    return [(one.line, one.text.strip()) for one in split_script(split_at_line_feeds(text))]
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,11 @@ def test_input_is_split_into_statements_and_dot_commands(text, expected):
 
 
 def test_sql_that_starts_with_a_dot_is_not_a_dot_command():
-    assert [one.is_dot_command for one in entries(["SELECT 1; .quit;\n", ".quit\n"])] == [False, False, True]
+    assert [one.is_dot_command for one in split_script(["SELECT 1; .quit;\n", ".quit\n"])] == [
+        False,
+        False,
+        True,
+    ]
 
 
 def test_enter_runs_only_complete_input():
@@ -48,7 +52,7 @@ def test_enter_runs_only_complete_input():
 
 def test_statement_is_yielded_before_the_next_line_is_read():
     file = io.BytesIO(b"\xef\xbb\xbfSELECT 1;\nSELECT 2;\n")
-    assert next(entries(read_lines(file))).text == "SELECT 1;"
+    assert next(split_script(read_lines(file))).text == "SELECT 1;"
     assert file.read() == b"SELECT 2;\n"
 
 
@@ -71,12 +75,12 @@ def test_unreadable_input_is_refused_with_its_line(monkeypatch):
 
 
 def recalled(path):
-    return list(PrivateHistory(path, pytest.fail).load_history_strings())
+    return list(OwnerOnlyHistoryFile(path, pytest.fail).load_history_strings())
 
 
 def test_history_is_private_and_shared_by_shells(tmp_path):
     path = tmp_path / "state" / "history"
-    first, second = PrivateHistory(path, pytest.fail), PrivateHistory(path, pytest.fail)
+    first, second = OwnerOnlyHistoryFile(path, pytest.fail), OwnerOnlyHistoryFile(path, pytest.fail)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     path.chmod(0o644)
     first.append_string("SELECT\n'é';")
@@ -87,7 +91,7 @@ def test_history_is_private_and_shared_by_shells(tmp_path):
 
 
 def test_history_is_bounded_and_survives_damage(tmp_path, monkeypatch):
-    monkeypatch.setattr(history, "KEPT_ENTRIES", 3)
+    monkeypatch.setattr(history, "MAX_HISTORY_ENTRIES", 3)
     path = tmp_path / "history"
     path.write_bytes(b'"a"\n' * 9 + b'"b"\n"\xff\n"c"\n')
     assert recalled(path) == ["c", "b"]
@@ -97,7 +101,7 @@ def test_history_is_bounded_and_survives_damage(tmp_path, monkeypatch):
 
 def test_unusable_history_file_gives_one_warning(tmp_path):
     warnings = []
-    PrivateHistory(tmp_path, warnings.append).append_string(".tables")
+    OwnerOnlyHistoryFile(tmp_path, warnings.append).append_string(".tables")
     assert len(warnings) == 1
 
 

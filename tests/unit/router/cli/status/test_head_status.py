@@ -8,10 +8,15 @@ import time
 import pytest
 
 from raylite.policies import limits
-from raylite.policies.head import RECONNECT_SETTING, RECONNECT_VARIABLE, head_status, reconnect_seconds
-from raylite.policies.restarts import Restart, RestartCause, recent_restarts, with_restart
+from raylite.policies.head import (
+    GCS_RECONNECT_TIMEOUT_ENV_VAR,
+    GCS_RECONNECT_TIMEOUT_SETTING,
+    gcs_reconnect_timeout_seconds,
+    head_status,
+)
+from raylite.policies.restarts import Restart, RestartCause, history_with_restart, recent_restarts
 from raylite.router.cli.printing.progress import reserve_stdout
-from raylite.router.cli.printing.wording import describe_head_loss, restart_lines, tolerance_summary
+from raylite.router.cli.printing.wording import describe_head_loss, describe_restarts, fault_tolerance_summary
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status import reports
 
@@ -23,8 +28,13 @@ LAPTOP = head_status("memory", ["registry", "follower:0"], [])
     [(None, None, 60), ("600", None, 600), (None, 600, 60), ("600", 90, 90), ("soon", None, 60)],
 )
 def test_shortest_timeout_of_a_process_counts(variable, configured, expected):
-    environment = {RECONNECT_VARIABLE: variable} if variable else {}
-    assert reconnect_seconds(environment, {RECONNECT_SETTING: configured} if configured else {}) == expected
+    environment = {GCS_RECONNECT_TIMEOUT_ENV_VAR: variable} if variable else {}
+    assert (
+        gcs_reconnect_timeout_seconds(
+            environment, {GCS_RECONNECT_TIMEOUT_SETTING: configured} if configured else {}
+        )
+        == expected
+    )
 
 
 def test_laptop_is_healthy_although_its_head_is_a_single_point_of_failure(capsys):
@@ -33,11 +43,11 @@ def test_laptop_is_healthy_although_its_head_is_a_single_point_of_failure(capsys
     )
     assert status.is_healthy
     with reserve_stdout():
-        reports.system(status, as_json=False)
+        reports.print_system_status(status, as_json=False)
     shown = capsys.readouterr().out
     assert "single point of failure" in shown
     assert " ago: crash" in shown
-    assert "head" not in tolerance_summary(0, LAPTOP)
+    assert "head" not in fault_tolerance_summary(0, LAPTOP)
 
 
 def test_cluster_without_gcs_fault_tolerance_lasts_as_long_as_its_shortest_worker():
@@ -61,7 +71,7 @@ def test_unknown_storage_does_not_count_as_fault_tolerance():
 def test_json_has_the_head_and_the_restarts(capsys):
     status = SystemStatus((), (), 0, head=LAPTOP, restarts=(Restart("registry", RestartCause.MEMORY, 5.0),))
     with reserve_stdout():
-        reports.system(status, as_json=True)
+        reports.print_system_status(status, as_json=True)
     found = json.loads(capsys.readouterr().out)
     assert found["head"]["gcs_fault_tolerance"] is False
     assert found["restarts"] == [{"actor": "registry", "cause": "out of memory", "time": 5.0, "count": 1}]
@@ -69,9 +79,9 @@ def test_json_has_the_head_and_the_restarts(capsys):
 
 def test_crash_loop_does_not_hide_other_restarts():
     history = (Restart("follower:0", RestartCause.MEMORY, 0.0),)
-    for second in range(2 * limits.KEPT_RESTARTS):
-        history = with_restart(history, Restart("primary:shop", RestartCause.CRASH, second))
-    assert restart_lines(history, 200.0) == [
+    for second in range(2 * limits.MAX_RESTART_HISTORY_ENTRIES):
+        history = history_with_restart(history, Restart("primary:shop", RestartCause.CRASH, second))
+    assert describe_restarts(history, 200.0) == [
         "primary:shop restarted 1 s ago: crash (200 times)",
         "follower:0 restarted 3 min ago: out of memory",
         "Ray killed actors because a node ran out of memory. See docs/operations/memory.md.",
@@ -80,8 +90,11 @@ def test_crash_loop_does_not_hide_other_restarts():
 
 def test_history_is_limited_in_length_and_age():
     history = ()
-    for number in range(limits.KEPT_RESTARTS + 1):
-        history = with_restart(history, Restart(f"primary:{number}", RestartCause.NODE_LOST, number))
-    assert len(history) == limits.KEPT_RESTARTS
-    assert restart_lines(history, 200.0)[-1] == "`raylite status --json` lists 90 more restarts."
-    assert recent_restarts(history, limits.KEPT_RESTARTS + limits.RESTART_HISTORY_SECONDS) == history[:1]
+    for number in range(limits.MAX_RESTART_HISTORY_ENTRIES + 1):
+        history = history_with_restart(history, Restart(f"primary:{number}", RestartCause.NODE_LOST, number))
+    assert len(history) == limits.MAX_RESTART_HISTORY_ENTRIES
+    assert describe_restarts(history, 200.0)[-1] == "`raylite status --json` lists 90 more restarts."
+    assert (
+        recent_restarts(history, limits.MAX_RESTART_HISTORY_ENTRIES + limits.RESTART_HISTORY_SECONDS)
+        == history[:1]
+    )

@@ -22,7 +22,7 @@ from raylite.router.cli.status.top import (
     database_loads,
     render_top,
     system_rates,
-    total_queries,
+    total_queries_per_second,
 )
 
 
@@ -52,14 +52,14 @@ def test_rates_are_of_the_time_between_and_of_all_copies_together() -> None:
         7.0,
         "",
     )
-    assert (quiet.database, quiet.queries) == ("quiet", 0.0)
+    assert (quiet.database, quiet.queries_per_second) == ("quiet", 0.0)
 
 
 def test_a_process_that_is_new_makes_no_peak_and_no_rate_is_negative() -> None:
     (found,) = database_loads(
         actor_rates([copy("primary:shop", Work(9000), pid=1)], [copy("primary:shop", Work(50), pid=2)], 1.0)
     )
-    assert found.queries == 0.0
+    assert found.queries_per_second == 0.0
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (160, 50)])
@@ -100,7 +100,7 @@ def test_hosts_have_totals_and_the_pattern_selects_their_databases() -> None:
     found = system_rates(hosted(100, a1=10, a2=50, b=0), hosted(200, a1=40, a2=5, b=60), 1.0)
     text = StringIO()
     Console(file=text, width=80).print(
-        render_top(hosted(0), database_loads(found), 24, total_queries(found), "a*")
+        render_top(hosted(0), database_loads(found), 24, total_queries_per_second(found), "a*")
     )
     lines = text.getvalue().splitlines()
     assert lines[0].endswith("100 queries/s, 900 databases (0 hibernating)")
@@ -138,7 +138,8 @@ def test_registry_is_not_listed_as_a_database() -> None:
         return SystemStatus((registry, copy("primary:registry", Work(2 * queries))), (), 0)
 
     assert [
-        (one.database, one.queries) for one in database_loads(system_rates(system(0), system(5), 1.0))
+        (one.database, one.queries_per_second)
+        for one in database_loads(system_rates(system(0), system(5), 1.0))
     ] == [("registry", 10)]
 
 

@@ -15,7 +15,7 @@ from raylite.policies.patterns import matches_pattern
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.ui.monitor import DATABASES_PER_PAGE, SystemMonitor
-from raylite.router.cli.ui.serving import KEY_COOKIE_NAME, AccessKeyMiddleware
+from raylite.router.cli.ui.serving import ACCESS_KEY_COOKIE_NAME, AccessKeyMiddleware
 
 
 def status(*queries: int, problems: Sequence[str] = ()) -> SystemStatus:
@@ -51,24 +51,24 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
 
     async def body() -> None:
         monitor = SystemMonitor(ask, page)
-        await monitor.sample()
-        assert not monitor.samples
-        await monitor.sample()
+        await monitor.poll_once()
+        assert not monitor.load_samples
+        await monitor.poll_once()
         assert "failing over" in monitor.problems[0]
-        await monitor.sample()
+        await monitor.poll_once()
         assert monitor.problems == ["primary:shop: it is full"]
         first = await monitor.list_databases()
         busiest = [load for load, _ in first.rows]
         assert (busiest[0].database, len(busiest)) == ("shop", DATABASES_PER_PAGE + 1)
-        assert busiest[0].replica_share == pytest.approx(0.75)
+        assert busiest[0].replica_query_fraction == pytest.approx(0.75)
         assert [(one.database, place) for one, place in (await monitor.list_databases("quiet-399")).rows] == [
             ("quiet-399", "dedicated")
         ]
-        second = await monitor.list_databases("", first.next_after)
-        last = await monitor.list_databases("", second.next_after)
+        second = await monitor.list_databases("", first.next_page_after_name)
+        last = await monitor.list_databases("", second.next_page_after_name)
         listed = {load.database for one in (first, second, last) for load, _ in one.rows}
-        assert (listed, last.next_after) == ({one.name for one in known}, "")
-        lines = monitor.series("shop", lambda one: one.queries)
+        assert (listed, last.next_page_after_name) == ({one.name for one in known}, "")
+        lines = monitor.chart_series("shop", lambda one: one.queries_per_second)
         assert list(lines) == ["enam primary", "weur replica"]
         assert lines["weur replica"][0][1] == pytest.approx(3 * lines["enam primary"][0][1], rel=0.01)
 
@@ -86,7 +86,7 @@ def test_only_who_has_the_key_is_let_in() -> None:
     with TestClient(app) as stranger:
         assert stranger.get("/").status_code == 403
         assert stranger.get("/?key=guessed").status_code == 403
-        assert stranger.get("/", headers={"cookie": f"{KEY_COOKIE_NAME}=guessed"}).status_code == 403
+        assert stranger.get("/", headers={"cookie": f"{ACCESS_KEY_COOKIE_NAME}=guessed"}).status_code == 403
     with TestClient(app) as known:
         assert known.get("/?key=secret").json() == "hello"
         assert known.get("/").json() == "hello"

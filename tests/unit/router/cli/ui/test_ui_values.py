@@ -5,7 +5,13 @@ import math
 import pytest
 
 from raylite.router.cli.ui.downloads import SPREADSHEET_FORMAT, write_rows
-from raylite.router.cli.ui.values import MAX_CELL_LENGTH, display_value, editable_text, parse, sort_key
+from raylite.router.cli.ui.values import (
+    MAX_CELL_LENGTH,
+    display_value,
+    editable_text,
+    parse_cell_input,
+    sort_key,
+)
 
 TEXTS = [
     "",
@@ -30,13 +36,13 @@ NUMBERS = [0, -1, 2**53 + 1, 2**63 - 1, -(2**63), 620.0, 0.1, 1e22, 1e-7, math.i
 @pytest.mark.parametrize("is_text", [False, True])
 def test_unchanged_editor_text_means_the_same_value(is_text):
     for value in [None, b"", b"\x00\xff", *TEXTS, *([] if is_text else NUMBERS)]:
-        assert repr(parse(editable_text(value, is_text=is_text), is_text=is_text)) == repr(value)
+        assert repr(parse_cell_input(editable_text(value, is_text=is_text), is_text=is_text)) == repr(value)
 
 
 def test_typed_digits_are_a_number_unless_that_would_change_them():
     typed = ["12", "01234", "1.50", "9223372036854775808", "1_000", "nan", ""]
-    assert [parse(one, is_text=False) for one in typed] == [12, "01234", 1.5, *typed[3:6], None]
-    assert [parse(one, is_text=True) for one in typed] == typed
+    assert [parse_cell_input(one, is_text=False) for one in typed] == [12, "01234", 1.5, *typed[3:6], None]
+    assert [parse_cell_input(one, is_text=True) for one in typed] == typed
 
 
 def test_value_that_an_editor_would_change_is_read_only():

@@ -29,12 +29,12 @@ def price(tx, extra=0):
 
 
 def sent(function):
-    return FunctionCall(function, ())._pickled_function.pickled
+    return FunctionCall(function, ())._pickled_function.pickle_bytes
 
 
 def test_unchanged_function_is_pickled_once(monkeypatch):
     first = sent(price)
-    monkeypatch.setattr(request, "dump_request", None)
+    monkeypatch.setattr(request, "pickle_request", None)
     assert sent(price) is first
 
 

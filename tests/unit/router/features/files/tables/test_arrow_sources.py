@@ -112,13 +112,13 @@ def test_unsuitable_source_is_refused(source, message):
 
 
 def test_stream_is_consumed_one_batch_at_a_time_in_bounded_chunks():
-    batch, produced = pa.record_batch({"v": [b""] * 2000 + [bytes(limits.LOAD_CHUNK_BYTES)] * 9}), []
+    batch, produced = pa.record_batch({"v": [b""] * 2000 + [bytes(limits.TABLE_LOAD_CHUNK_BYTES)] * 9}), []
     stream = pa.RecordBatchReader.from_batches(batch.schema, (produced.append(n) or batch for n in range(3)))
     target = TargetTable("t", [])
     encoder = RowEncoder(target)
-    for values in SourceReader(target, ReadOptions(), lambda step: None).from_object(stream):
+    for values in SourceReader(target, ReadOptions(), lambda step: None).read_in_memory_data(stream):
         for chunk in encoder.encode(values):
-            assert len(chunk) <= 4 * limits.LOAD_CHUNK_BYTES
+            assert len(chunk) <= 4 * limits.TABLE_LOAD_CHUNK_BYTES
             assert len(produced) * len(batch) - encoder.rows < len(batch)
     assert encoder.rows == 3 * len(batch)
 
@@ -201,7 +201,7 @@ REPEATED = pa.DictionaryArray.from_arrays(ZEROS, [LONG, *map(str, range(5000))])
     ids=["dictionary", "polars", "nested", "runs", "skewed", "categorical"],
 )
 def test_batches_are_sized_by_their_decoded_values(source):
-    batches = SourceReader(TargetTable("t", []), ReadOptions(), lambda step: None).from_object(source)
+    batches = SourceReader(TargetTable("t", []), ReadOptions(), lambda step: None).read_in_memory_data(source)
     sizes = [sum(map(len, one["v"].values)) for one in batches]
     assert sum(sizes) >= 1000 * len(LONG)
-    assert max(sizes) <= 4 * limits.LOAD_CHUNK_BYTES
+    assert max(sizes) <= 4 * limits.TABLE_LOAD_CHUNK_BYTES

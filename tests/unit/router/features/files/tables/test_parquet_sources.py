@@ -30,7 +30,7 @@ def load(path, **options):
 
 
 def batches(path):
-    return SourceReader(TargetTable("t", []), ReadOptions(), lambda step: None).from_file(
+    return SourceReader(TargetTable("t", []), ReadOptions(), lambda step: None).read_file(
         path, path.name, path
     )
 

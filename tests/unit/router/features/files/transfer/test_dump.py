@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.query import Value
-from raylite.policies.sql.tokens import quoted
-from raylite.router.features.files.transfer.dump import dump
-from raylite.router.features.files.transfer.formats import Selection
-from raylite.router.features.files.transfer.literals import literal
+from raylite.policies.sql.tokens import quote_identifier
+from raylite.router.features.files.transfer.dump import dump_database
+from raylite.router.features.files.transfer.formats import DumpSelection
+from raylite.router.features.files.transfer.literals import sql_literal
 
 VALUES = st.one_of(
     st.none(),
@@ -39,7 +39,7 @@ def everything(path: Path) -> list[tuple[Value, ...]]:
     tables = [str(row[0]) for row in connection.execute("SELECT name FROM sqlite_schema WHERE type='table'")]
     found = list(connection.execute("SELECT type, name, tbl_name FROM sqlite_schema ORDER BY 1, 2"))
     for table in (one for one in tables if one != "sqlite_stat4"):  # ANALYZE makes its rows anew
-        found += connection.execute(f"SELECT * FROM {quoted(table)} ORDER BY 1")
+        found += connection.execute(f"SELECT * FROM {quote_identifier(table)} ORDER BY 1")
     connection.close()
     return found
 
@@ -55,7 +55,7 @@ def test_the_form_is_that_of_d1(tmp_path: Path) -> None:
         INSERT INTO plain VALUES (1, 2.0), (7, 'it''s'), (8, 'two' || char(10) || 'lines');
         INSERT INTO "q uoted" (a, c) VALUES (NULL, X'00FF')""",
     )
-    assert list(dump(path, Selection())) == [
+    assert list(dump_database(path, DumpSelection())) == [
         "PRAGMA defer_foreign_keys=TRUE;",
         "CREATE TABLE plain (id INTEGER PRIMARY KEY AUTOINCREMENT, v);",
         "CREATE TABLE IF NOT EXISTS \"q uoted\" (a TEXT, b AS (a || 'x'), c BLOB);",
@@ -78,7 +78,7 @@ def test_tables_schema_and_data_can_be_chosen(tmp_path: Path) -> None:
         CREATE INDEX ia ON a (id); CREATE INDEX ib ON b (id); CREATE VIEW v AS SELECT 1;
         INSERT INTO a VALUES (1); INSERT INTO b VALUES (2); ANALYZE""",
     )
-    assert list(dump(path, Selection(("b",)))) == [
+    assert list(dump_database(path, DumpSelection(("b",)))) == [
         "PRAGMA defer_foreign_keys=TRUE;",
         "CREATE TABLE b (id INTEGER PRIMARY KEY AUTOINCREMENT);",
         'INSERT INTO "b" ("id") VALUES(2);',
@@ -86,8 +86,10 @@ def test_tables_schema_and_data_can_be_chosen(tmp_path: Path) -> None:
         'INSERT INTO "sqlite_sequence" ("name","seq") VALUES(\'b\',2);',
         "CREATE INDEX ib ON b (id);",
     ]
-    assert not any(one.startswith("INSERT") for one in dump(path, Selection(data=False)))
-    rows = list(dump(path, Selection(schema=False)))
+    assert not any(
+        one.startswith("INSERT") for one in dump_database(path, DumpSelection(includes_rows=False))
+    )
+    rows = list(dump_database(path, DumpSelection(includes_schema=False)))
     assert {one.split()[0] for one in rows} == {"PRAGMA", "INSERT", "DELETE"}, (
         "the counters are those of the rows"
     )
@@ -110,7 +112,7 @@ def test_what_comes_back_is_the_same_though_others_are_there(tmp_path: Path) -> 
     )
     connection = typed_connection(apsw.Connection(str(target)))
     connection.execute("PRAGMA foreign_keys=ON; BEGIN")
-    for one in dump(source, Selection(("parents", "children", "counted"))):
+    for one in dump_database(source, DumpSelection(("parents", "children", "counted"))):
         connection.execute(one)
     connection.execute("COMMIT")
     assert [*connection.execute("SELECT * FROM sqlite_sequence ORDER BY name")] == [
@@ -119,24 +121,24 @@ def test_what_comes_back_is_the_same_though_others_are_there(tmp_path: Path) -> 
     ]
     assert [*connection.execute("SELECT name FROM sqlite_schema WHERE type = 'trigger'")] == [("named",)]
     connection.close()
-    alone = [*dump(source, Selection(("children",)))]
+    alone = [*dump_database(source, DumpSelection(("children",)))]
     assert not any("sqlite_sequence" in one for one in alone), "a database without counters has no such table"
-    assert not any("stat4" in one for one in dump(source, Selection()))
+    assert not any("stat4" in one for one in dump_database(source, DumpSelection()))
 
 
 def test_what_sql_cannot_tell_is_refused(tmp_path: Path) -> None:
     path = made(tmp_path / "a", "CREATE TABLE a (x); CREATE VIRTUAL TABLE words USING fts5(word)")
     with pytest.raises(NotAllowed, match="words"):
-        list(dump(path, Selection(schema=False)))
-    assert len(list(dump(path, Selection(("a",))))) == 2
+        list(dump_database(path, DumpSelection(includes_schema=False)))
+    assert len(list(dump_database(path, DumpSelection(("a",))))) == 2
     with pytest.raises(ParameterError, match="nowhere"):
-        list(dump(path, Selection(("nowhere",))))
+        list(dump_database(path, DumpSelection(("nowhere",))))
 
 
 @given(VALUES)
 def test_a_literal_gives_the_same_value_of_the_same_type(value: Value) -> None:
     connection = typed_connection(apsw.Connection(":memory:"))
-    text = literal(value)
+    text = sql_literal(value)
     [row] = connection.execute(f"SELECT {text}, typeof({text})")
     names = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
     assert (repr(row[0]), row[1]) == (repr(value), names[type(value)])
@@ -157,5 +159,5 @@ def test_the_statements_make_the_same_database_again(tmp_path: Path) -> None:
         INSERT INTO "odd ""name" VALUES (1, 'one'), (2.5, 'two');
         INSERT INTO w VALUES (9), (3); DELETE FROM s WHERE x = 3; ANALYZE""",
     )
-    copy = made(tmp_path / "b", "\n".join(dump(path, Selection())))
+    copy = made(tmp_path / "b", "\n".join(dump_database(path, DumpSelection())))
     assert everything(copy) == everything(path)

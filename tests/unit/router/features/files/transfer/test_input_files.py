@@ -8,10 +8,10 @@ from contextlib import closing
 import apsw
 import pytest
 
-from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.stop import CancellationToken
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.router.features.files.transfer.input_files import prepare, read_sql
+from raylite.router.features.files.transfer.input_files import prepare_import_file, read_sql
 from raylite.router.features.files.transfer.sqlite_files import copy_database
 
 SQL = "-- Zoë\r\nINSERT INTO t VALUES ('😀\r\n');\r\n"
@@ -20,7 +20,7 @@ SQL = "-- Zoë\r\nINSERT INTO t VALUES ('😀\r\n');\r\n"
 def prepared(tmp_path, data, name="input"):
     (tmp_path / name).write_bytes(data)
     (tmp_path / "converted").unlink(missing_ok=True)
-    return prepare(tmp_path / name, name, tmp_path, lambda: None)
+    return prepare_import_file(tmp_path / name, name, tmp_path, lambda: None)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
@@ -66,7 +66,7 @@ def test_limit_applies_to_the_decompressed_size(tmp_path, monkeypatch):
 
 def copy(source, target):
     async def main():
-        copy_database(source, "shop.db", target, Stop(60))
+        copy_database(source, "shop.db", target, CancellationToken(60))
 
     asyncio.run(main())
 

@@ -8,12 +8,12 @@ import apsw
 import pytest
 from tests.unit.actors.features.files.test_load import Loading
 
-from raylite.actors.features.files.load_state import Load
+from raylite.actors.features.files.load_state import FileLoadState
 from raylite.policies.features.transfer import TransferFormat
-from raylite.policies.sql.tokens import quoted
-from raylite.router.features.files.transfer.dump import dump
-from raylite.router.features.files.transfer.formats import Selection
-from raylite.router.features.files.transfer.input_files import prepare
+from raylite.policies.sql.tokens import quote_identifier
+from raylite.router.features.files.transfer.dump import dump_database
+from raylite.router.features.files.transfer.formats import DumpSelection
+from raylite.router.features.files.transfer.input_files import prepare_import_file
 
 FRAGMENTS = [
     "a", "É", "é", "東京", "😀", " ", "'", '"', "`", "[", "]", ";", "--", "/*", "*/", "\n", "\r", "\r\n", "\\n", "\\r",
@@ -73,13 +73,16 @@ def value(rng):
 def build(path, rng):
     """Create tables that refer to each other in any direction. Some databases violate their own constraints."""
     is_consistent = rng.random() < 0.6
-    names = [quoted(f"t{number}{text(rng)}") for number in range(rng.randint(1, 4))]
+    names = [quote_identifier(f"t{number}{text(rng)}") for number in range(rng.randint(1, 4))]
     with closing(apsw.Connection(str(path))) as source:
         source.execute("PRAGMA synchronous=OFF; PRAGMA ignore_check_constraints=ON; BEGIN")
         for number, name in enumerate(names):
             key, options = rng.choice(KEYS)
             parent = rng.choice(names if is_consistent else [*names, "missing"])
-            first, second = quoted(f"a{text(rng)}"), quoted(rng.choice(["rowid", "select", f"b{text(rng)}"]))
+            first, second = (
+                quote_identifier(f"a{text(rng)}"),
+                quote_identifier(rng.choice(["rowid", "select", f"b{text(rng)}"])),
+            )
             source.execute(
                 f"CREATE TABLE {name} (id {key}, up REFERENCES {parent} (id) {rng.choice(ACTIONS)} CHECK (up < 5), "
                 f"{rng.choice(COMMENTS)} {first} {rng.choice(TYPES[:-1] if is_consistent else TYPES)}, "
@@ -97,7 +100,7 @@ def build(path, rng):
                     f"CREATE INDEX i{number} ON {name} ({first}, lower({second})) WHERE up > 1",
                     f"CREATE VIEW v{number} AS SELECT ';' FROM {name} -- note",
                     f"CREATE TRIGGER g{number} AFTER INSERT ON {name} BEGIN DELETE FROM {name}; SELECT 'END;'; END",
-                    rng.choice(VIRTUAL_TABLES).format(name=quoted(f"f{number}{text(rng)}")),
+                    rng.choice(VIRTUAL_TABLES).format(name=quote_identifier(f"f{number}{text(rng)}")),
                     f"ANALYZE {name}",
                 ],
                 rng.randrange(3),
@@ -115,9 +118,13 @@ def content(rows):
     }
     for kind, name, _ in found["schema"]:
         if kind == "table":
-            columns = [quoted(row[1]) for row in rows(f"PRAGMA table_xinfo({quoted(name)})") if row[6] != 1]
+            columns = [
+                quote_identifier(row[1])
+                for row in rows(f"PRAGMA table_xinfo({quote_identifier(name)})")
+                if row[6] != 1
+            ]
             values = (f"typeof({one}), iif(typeof({one}) = 'text', hex({one}), {one})" for one in columns)
-            found[name] = sorted(map(repr, rows(f"SELECT {', '.join(values)} FROM {quoted(name)}")))
+            found[name] = sorted(map(repr, rows(f"SELECT {', '.join(values)} FROM {quote_identifier(name)}")))
     return found
 
 
@@ -134,9 +141,9 @@ def loading(tmp_path):
 
 def export_and_import(source, loading, selection):
     file = source.with_suffix(".sql")
-    file.write_bytes("\n".join(dump(source, selection)).encode())
-    prepared = prepare(file, "export.sql", source.parent, lambda: None)
-    assert loading.apply(Load(prepared.path, TransferFormat.SQL, lambda: None)) is None
+    file.write_bytes("\n".join(dump_database(source, selection)).encode())
+    prepared = prepare_import_file(file, "export.sql", source.parent, lambda: None)
+    assert loading.apply(FileLoadState(prepared.path, TransferFormat.SQL, lambda: None)) is None
     return file.read_bytes().decode()
 
 
@@ -144,7 +151,7 @@ def export_and_import(source, loading, selection):
 def test_export_imports_into_raylite_and_sqlite(tmp_path, loading, seed):
     source = tmp_path / "source.db"
     build(source, random.Random(seed))
-    sql = export_and_import(source, loading, Selection())
+    sql = export_and_import(source, loading, DumpSelection())
     with closing(apsw.Connection(":memory:")) as plain:
         plain.execute(sql).fetchall()
         in_sqlite = content(lambda query: plain.execute(query).fetchall())
@@ -157,11 +164,11 @@ def test_partial_export_imports(tmp_path, loading, seed):
     build(source, rng)
     expected = content_of_file(source)
     if seed % 2:
-        export_and_import(source, loading, Selection(data=False))
+        export_and_import(source, loading, DumpSelection(includes_rows=False))
         assert content(loading.rows)["schema"] == expected["schema"]
     else:
         table = rng.choice([name for name in expected if name.startswith("t")])
-        export_and_import(source, loading, Selection((table,)))
+        export_and_import(source, loading, DumpSelection((table,)))
         assert content(loading.rows)[table] == expected[table]
 
 
@@ -172,7 +179,7 @@ def test_full_text_index_still_finds_the_rows_of_its_content_table(tmp_path, loa
             "CREATE TABLE notes (body); INSERT INTO notes (rowid, body) VALUES (5, 'owl'), (9, 'fox');"
             "CREATE VIRTUAL TABLE f USING fts5(body, content=notes); INSERT INTO f (f) VALUES ('rebuild')"
         )
-    export_and_import(source, loading, Selection())
+    export_and_import(source, loading, DumpSelection())
     assert loading.rows("SELECT rowid, body FROM f('fox')") == [(9, "fox")]
 
 
@@ -182,5 +189,5 @@ def test_values_longer_than_a_statement_import(tmp_path, loading):
         connection.execute(
             "CREATE TABLE t (a); INSERT INTO t VALUES (?), (?)", (bytes(600_000), "'\n" * 600_000)
         )
-    export_and_import(source, loading, Selection())
+    export_and_import(source, loading, DumpSelection())
     assert content(loading.rows) == content_of_file(source)

@@ -9,7 +9,7 @@ from starlette.requests import Request
 
 from raylite.router.features.files.transfer.common import run_on_thread
 from raylite.router.http import imports
-from raylite.router.http.transfers import Spool
+from raylite.router.http.transfers import SpoolDirectory
 
 
 class Blocked:
@@ -42,8 +42,8 @@ def test_transfer_waits_for_its_thread_when_cancelled_repeatedly():
 
 
 def test_spool_waits_for_the_thread_that_creates_its_folder(tmp_path):
-    spool = Spool(tmp_path / "spool")
-    spool._new_path = work = Blocked()
+    spool = SpoolDirectory(tmp_path / "spool")
+    spool._allocate_path_within_quota = work = Blocked()
     assert asyncio.run(work.outlasts_cancellation(spool.new_path()))
 
 

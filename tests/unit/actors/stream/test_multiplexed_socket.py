@@ -1,4 +1,4 @@
-"""Channels on a trunk, over a pipe in memory and on virtual time."""
+"""Channels on a multiplexed socket, over a pipe in memory and on virtual time."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from tests.unit import virtual_loop
 from tests.unit.stream_world import DIALLER, KEY, LARGE, append
 
 from raylite.actors.stream import channel as channels
-from raylite.actors.stream import trunk as trunks
-from raylite.actors.stream import trunk_codec as wire
+from raylite.actors.stream import channel_codec as wire
+from raylite.actors.stream import multiplexed_socket
 from raylite.actors.stream.codec import (
-    HEADER,
+    FRAME_HEADER_STRUCT,
     PING,
     REQUEST,
     FrameParser,
@@ -22,10 +22,10 @@ from raylite.actors.stream.codec import (
     append_frame,
     append_payload_frame,
 )
-from raylite.actors.stream.connection import Connection, Handler, WriteBatcher
+from raylite.actors.stream.connection import Connection, RequestHandler, WriteBatcher
 from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.handshake import Identity, Peer
-from raylite.actors.stream.trunk import Trunk
+from raylite.actors.stream.multiplexed_socket import MultiplexedSocket
 from raylite.policies import limits
 from raylite.policies.errors import NoReply, Unreachable
 
@@ -40,8 +40,8 @@ def echo(connection: Connection, message: Payload) -> Payload:
 class Pipe(asyncio.Transport):
     """One direction of a socket. It pauses its writer at 1 MiB in flight."""
 
-    writer: Trunk
-    reader: Trunk
+    writer: MultiplexedSocket
+    reader: MultiplexedSocket
 
     def __init__(self) -> None:
         super().__init__()
@@ -81,29 +81,31 @@ class Pipe(asyncio.Transport):
 
 
 class World:
-    """A trunk to a host whose guests are in `parties`."""
+    """A multiplexed socket to a host whose guests are in `parties`."""
 
     def __init__(self, delay: float = 0.0) -> None:
         loop = asyncio.get_running_loop()
         self.crashes: list[tuple[str, BaseException]] = []
         self.parties: dict[str, LocalActor] = {}
         self.caller = LocalActor(DIALLER, echo, lambda error: self.crashes.append(("caller", error)))
-        self.out, self.back, self.cork = Pipe(), Pipe(), WriteBatcher(loop)
-        self.dialler = Trunk(self.out, FrameParser(0), Peer(HOST, "enam", "1"), cork=self.cork, delay=delay)
-        self.listener = Trunk(
+        self.out, self.back, self.write_batcher = Pipe(), Pipe(), WriteBatcher(loop)
+        self.dialler = MultiplexedSocket(
+            self.out, FrameParser(0), Peer(HOST, "enam", "1"), write_batcher=self.write_batcher, delay=delay
+        )
+        self.listener = MultiplexedSocket(
             self.back,
             FrameParser(0),
             Peer("host:weur:0", "weur", "2"),
-            cork=WriteBatcher(loop),
+            write_batcher=WriteBatcher(loop),
             find=self.parties.get,
         )
         self.out.writer = self.back.reader = self.dialler
         self.back.writer = self.out.reader = self.listener
 
-    async def open(self, name: str, handler: Handler = echo) -> Connection:
+    async def open(self, name: str, handler: RequestHandler = echo) -> Connection:
         identity = Identity(name, "enam", KEY)
         self.parties[name] = LocalActor(identity, handler, lambda error: self.crashes.append((name, error)))
-        return await self.dialler.open(name, self.caller, Connection)
+        return await self.dialler.open_channel(name, self.caller, Connection)
 
     def inject(self, kind: int, number: int, payload: bytes = b"") -> None:
         frame = bytearray()
@@ -117,7 +119,7 @@ def test_channel_carries_requests_both_ways_and_names_its_caller() -> None:
         connection = await world.open("primary:a")
         assert await connection.call(LARGE) == LARGE
         (accepted,) = world.parties["primary:a"].connections
-        assert (accepted.peer.actor, accepted.peer.region) == (DIALLER.actor, DIALLER.region)
+        assert (accepted.peer.actor_name, accepted.peer.region) == (DIALLER.actor_name, DIALLER.region)
         assert await accepted.call(append(2)) == append(2)
 
     virtual_loop.run(main())
@@ -135,9 +137,9 @@ def test_channel_to_the_process_itself_opens_without_a_round_trip() -> None:
 def test_refusal_says_that_nothing_was_received() -> None:
     async def main() -> None:
         world = World()
-        with pytest.raises(Unreachable, match=trunks.NO_SUCH_ACTOR_REASON):
-            await world.dialler.open("primary:absent", world.caller, Connection)
-        uncommitted = await world.dialler.open(HOST, world.caller, Connection)
+        with pytest.raises(Unreachable, match=multiplexed_socket.NO_SUCH_ACTOR_REASON):
+            await world.dialler.open_channel("primary:absent", world.caller, Connection)
+        uncommitted = await world.dialler.open_channel(HOST, world.caller, Connection)
         with pytest.raises(Unreachable):
             await uncommitted.call(append(1))
         assert world.dialler.channel_count == world.listener.channel_count == 0
@@ -151,7 +153,7 @@ def test_messages_of_many_channels_leave_in_one_write_of_the_same_flush() -> Non
         connections = [await world.open(f"primary:{number}") for number in range(50)]
         out, back = world.out.writes, world.back.writes
         replies = [one.start_request(append(1)) for one in connections]
-        world.cork.flush()
+        world.write_batcher.flush()
         assert world.out.writes == out + 1
         await asyncio.gather(*replies)
         assert (world.out.writes, world.back.writes) == (out + 1, back + 1)
@@ -191,7 +193,7 @@ def test_stalled_reader_gets_one_window_and_blocks_no_neighbour() -> None:
         resume = stall(world, "primary:stalled")
         replies = asyncio.gather(*(stalled.start_request(LARGE) for _ in range(12)))
         await asyncio.sleep(5)
-        assert world.out.written_bytes < channels.WINDOW_BYTES + wire.MAX_DATA_BYTES
+        assert world.out.written_bytes < channels.FLOW_CONTROL_WINDOW_BYTES + wire.MAX_DATA_BYTES
         assert await other.call(LARGE) == LARGE
         resume()
         assert await replies == [None] * 12
@@ -199,8 +201,8 @@ def test_stalled_reader_gets_one_window_and_blocks_no_neighbour() -> None:
     virtual_loop.run(main())
 
 
-def test_full_trunk_resets_only_the_channel_that_buffers_most(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trunks, "TRUNK_BYTES", 3 << 20)
+def test_full_socket_resets_only_the_channel_that_buffers_most(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(multiplexed_socket, "MAX_BUFFERED_BYTES_PER_SOCKET", 3 << 20)
 
     async def main() -> None:
         world = World()
@@ -215,7 +217,7 @@ def test_full_trunk_resets_only_the_channel_that_buffers_most(monkeypatch: pytes
 
 
 def test_both_sides_limit_the_number_of_channels(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trunks, "TRUNK_CHANNELS", 2)
+    monkeypatch.setattr(multiplexed_socket, "MAX_CHANNELS_PER_SOCKET", 2)
 
     async def main() -> None:
         world = World()
@@ -224,7 +226,9 @@ def test_both_sides_limit_the_number_of_channels(monkeypatch: pytest.MonkeyPatch
             await world.open("primary:c")
         first.close()
         await world.open("primary:c")
-        world.inject(wire.OPEN, 99, wire.encode_open(wire.OpenChannel("primary:a", "x", "weur")))
+        world.inject(
+            wire.OPEN, 99, wire.encode_open_request(wire.OpenChannelRequest("primary:a", "x", "weur"))
+        )
         assert world.listener.channel_count == 2
 
     virtual_loop.run(main())
@@ -253,7 +257,10 @@ def test_bug_in_a_handler_ends_only_its_channel_and_reaches_only_its_guest() -> 
         [(wire.CREDIT, b"x")],
         [(wire.CREDIT, wire.encode_credit(1))],
         [(wire.ACCEPT, b"")],
-        [(wire.DATA, HEADER.pack(1 << 27, 1, 1)), *[(wire.DATA, bytes(wire.MAX_DATA_BYTES))] * 128],
+        [
+            (wire.DATA, FRAME_HEADER_STRUCT.pack(1 << 27, 1, 1)),
+            *[(wire.DATA, bytes(wire.MAX_DATA_BYTES))] * 128,
+        ],
     ],
     ids=["garbage", "short credit", "excess credit", "accept", "beyond the window"],
 )
@@ -264,7 +271,7 @@ def test_violation_ends_only_its_channel(frames: list[tuple[int, bytes]]) -> Non
         stall(world, "primary:bad")
         for kind, payload in frames:
             world.inject(kind, 1, payload)
-        await bad.closed
+        await bad.close_reason_future
         assert await good.call(append(1)) == append(1)
         assert not world.crashes
 
@@ -275,7 +282,7 @@ def test_violation_ends_only_its_channel(frames: list[tuple[int, bytes]]) -> Non
 def test_arbitrary_frames_raise_nothing_and_leak_nothing(seed: int) -> None:
     random, request = Random(seed), bytearray()
     append_payload_frame(request, REQUEST, 1, append(1))
-    opening = wire.encode_open(wire.OpenChannel("primary:a", "x", "weur"))
+    opening = wire.encode_open_request(wire.OpenChannelRequest("primary:a", "x", "weur"))
     payloads = (
         b"",
         bytes(request),
@@ -310,12 +317,14 @@ def test_arbitrary_frames_raise_nothing_and_leak_nothing(seed: int) -> None:
     virtual_loop.run(main())
 
 
-def test_reused_channel_number_ends_the_trunk() -> None:
+def test_reused_channel_number_ends_the_socket() -> None:
     async def main() -> None:
         world = World()
         connection = await world.open("primary:a")
-        world.inject(wire.OPEN, 1, wire.encode_open(wire.OpenChannel("primary:a", "x", "weur")))
-        await connection.closed
+        world.inject(
+            wire.OPEN, 1, wire.encode_open_request(wire.OpenChannelRequest("primary:a", "x", "weur"))
+        )
+        await connection.close_reason_future
         assert not world.listener.is_open
 
     virtual_loop.run(main())
@@ -325,9 +334,9 @@ def test_close_delivers_the_backlog_and_frees_both_sides() -> None:
     async def main() -> None:
         world, received = World(), list[Payload]()
         connection = await world.open("primary:a", lambda _, message: received.append(message))
-        connection.post(append(1, 3 << 20), lambda reply: None)
+        connection.send_with_callback(append(1, 3 << 20), lambda reply: None)
         connection.close()
-        await asyncio.sleep(2 * limits.CLOSE_SECONDS)
+        await asyncio.sleep(2 * limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)
         assert received == [append(1, 3 << 20)]
         assert world.dialler.channel_count == world.listener.channel_count == 0
         assert not [*world.caller.connections, *world.parties["primary:a"].connections]
@@ -346,7 +355,7 @@ def test_one_ping_watches_all_channels_and_detects_a_hung_peer() -> None:
         world.out.is_stalled = True
         with pytest.raises(NoReply, match="did not respond to a ping"):
             await connections[0].call(
-                append(1), limits.PRIMARY_MISSING_SECONDS + 2 * limits.PEER_SILENCE_SECONDS
+                append(1), limits.PRIMARY_UNRESPONSIVE_SECONDS + 2 * limits.PEER_UNRESPONSIVE_SECONDS
             )
         await asyncio.sleep(0)
         assert not any(one.is_open for one in connections)

@@ -14,29 +14,31 @@ import ray as _ray
 from raylite.actors.cluster import handle_cache, head, nodes, ray_actors
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.platform import log
-from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.ports.rpc import ActorCall
 from raylite.policies import limits
-from raylite.policies.system import ROUTING
+from raylite.policies.system import ROUTING_ACTOR_NAME
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 
-def ray_peers(call_process: ActorCall) -> Peers:
-    """Return a `Peers` object for calling actors through Ray.
+def ray_peers(call_process: ActorCall) -> PeerActorClient:
+    """Return a `PeerActorClient` object for calling actors through Ray.
 
     While Ray's head node is slow, it gets the actors' endpoints from the routing actor instead of looking them up.
     """
-    return Peers(call_process, _is_lookup_slow)
+    return PeerActorClient(call_process, _is_actor_lookup_slow)
 
 
-def _is_lookup_slow(actor: str) -> bool:
+def _is_actor_lookup_slow(actor: str) -> bool:
     """Return whether it is better to ask the routing actor for an actor's endpoint than to look the actor up in Ray.
 
     That is so if the head node is slow, the actor's handle is not cached, and the routing actor's handle is.
     """
     cache = handle_cache.cache
-    return head.watch.is_slow and cache.get(actor) is None and cache.get(ROUTING) is not None
+    return (
+        head.head_monitor.is_slow and cache.get(actor) is None and cache.get(ROUTING_ACTOR_NAME) is not None
+    )
 
 
 class RayActorEnvironment:
@@ -46,17 +48,19 @@ class RayActorEnvironment:
         self._call_process = call_process
 
     @cached_property
-    def peers(self) -> Peers:
+    def peers(self) -> PeerActorClient:
         """The object through which this actor calls the others. It is created in the actor's process."""
         return ray_peers(self._call_process)
 
-    def host(self) -> str:
+    def node_address(self) -> str:
         """Return the address at which other nodes reach this node."""
         return str(ray.util.get_node_ip_address())
 
-    async def ensure_spare_worker(self, marker: Path) -> None:
+    async def ensure_spare_worker_process(self, marker: Path) -> None:
         """Have Ray keep an idle worker process on this node."""
-        await ray_actors.ensure_spare_worker(marker, partial(run_head_request, nodes.run_in_new_worker))
+        await ray_actors.ensure_spare_worker(
+            marker, partial(run_head_request, nodes.run_task_in_disposable_worker)
+        )
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Set a metric that Ray exports."""
@@ -64,9 +68,9 @@ class RayActorEnvironment:
 
     def start_log_file(self, folder: Path, actor: str) -> None:
         """Write this process's log to a file in `folder`."""
-        log.start(folder, actor)
+        log.start_logging(folder, actor)
 
-    def leave(self) -> None:
+    def request_exit(self) -> None:
         """End this actor without a restart. Ray accepts such an exit only inside one of the actor's own calls."""
         ray.get_runtime_context().current_actor.leave.remote()
 
@@ -77,7 +81,7 @@ class RayActorEnvironment:
     def crash(self, error: BaseException) -> None:
         """End this process at once, with the error in its log. The actor is then restarted."""
         log.write_event(log.Event("end", f"{type(error).__name__}: {error}"))
-        log.close(limits.EXIT_GRACE_SECONDS)
+        log.close(limits.STUCK_PROCESS_EXIT_GRACE_SECONDS)
         traceback.print_exception(error, file=sys.stderr)
         sys.stderr.flush()
         os._exit(1)

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.stream.codec import HEADER, ProtocolViolation
+from raylite.actors.stream.codec import FRAME_HEADER_STRUCT, ProtocolViolation
 
 OPEN: Final = 32
 ACCEPT: Final = 33
@@ -28,28 +28,30 @@ CLOSE: Final = 37
 
 MAX_DATA_BYTES: Final = 64 << 10
 """The largest payload of a DATA frame, which is what one channel may send before the next has its turn."""
-MAX_TRUNK_FRAME_BYTES: Final = MAX_DATA_BYTES + HEADER.size
-_MAX_REASON_BYTES: Final = 1024
+MAX_CHANNEL_FRAME_BYTES: Final = MAX_DATA_BYTES + FRAME_HEADER_STRUCT.size
+_MAX_CLOSE_REASON_BYTES: Final = 1024
 _CREDIT_STRUCT: Final = struct.Struct(">I")
 
 
-class OpenChannel(msgspec.Struct, frozen=True, array_like=True):
-    """The payload of an OPEN frame, which asks the peer to open a channel from `caller` to the actor `target`."""
+class OpenChannelRequest(msgspec.Struct, frozen=True, array_like=True):
+    """The payload of an OPEN frame, which asks the peer to open a channel from `caller_actor_name` to the actor
+    `target_actor_name`.
+    """
 
-    target: str
-    caller: str
-    region: str
+    target_actor_name: str
+    caller_actor_name: str
+    caller_region: str
 
 
-_OPEN_DECODER: Final = msgspec.msgpack.Decoder(OpenChannel)
+_OPEN_DECODER: Final = msgspec.msgpack.Decoder(OpenChannelRequest)
 
 
-def encode_open(request: OpenChannel) -> bytes:
+def encode_open_request(request: OpenChannelRequest) -> bytes:
     """Encode a request to open a channel as the payload of an OPEN frame."""
     return msgspec.msgpack.encode(request)
 
 
-def decode_open(payload: bytes | memoryview) -> OpenChannel:
+def decode_open_request(payload: bytes | memoryview) -> OpenChannelRequest:
     """Decode a request to open a channel from an OPEN frame's payload, or raise `ProtocolViolation`."""
     try:
         return _OPEN_DECODER.decode(payload)
@@ -69,11 +71,11 @@ def decode_credit(payload: bytes | memoryview) -> int:
     return int(_CREDIT_STRUCT.unpack(payload)[0])
 
 
-def encode_reason(reason: str) -> bytes:
+def encode_close_reason(reason: str) -> bytes:
     """Encode the reason for refusing or closing a channel as the payload of a REFUSE or CLOSE frame."""
-    return reason.encode(errors="replace")[:_MAX_REASON_BYTES]
+    return reason.encode(errors="replace")[:_MAX_CLOSE_REASON_BYTES]
 
 
-def decode_reason(payload: bytes | memoryview) -> str:
+def decode_close_reason(payload: bytes | memoryview) -> str:
     """Return the reason for refusing or closing a channel from the payload of a REFUSE or CLOSE frame."""
-    return bytes(payload[:_MAX_REASON_BYTES]).decode(errors="replace")
+    return bytes(payload[:_MAX_CLOSE_REASON_BYTES]).decode(errors="replace")

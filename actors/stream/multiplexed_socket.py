@@ -1,7 +1,7 @@
 """A multiplexed socket: one authenticated socket between two processes, with a channel for each connection.
 
 Channels with a backlog take turns, one DATA frame at a time, and a small message goes ahead of them. The
-socket is always read, so a channel whose reader has stalled only runs out of credit. `trunk_codec` describes
+socket is always read, so a channel whose reader has stalled only runs out of credit. `channel_codec` describes
 the frames.
 """
 
@@ -13,9 +13,9 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Final, TypeVar
 
-from raylite.actors.platform.machine import boottime, describe_cause
-from raylite.actors.stream import trunk_codec as wire
-from raylite.actors.stream.channel import TrunkChannel
+from raylite.actors.platform.machine import boottime, describe_exception
+from raylite.actors.stream import channel_codec as wire
+from raylite.actors.stream.channel import MultiplexedChannel
 from raylite.actors.stream.codec import PING, PONG, FrameParser, ProtocolViolation
 from raylite.actors.stream.connection import Buffer, Connection, SendBuffer, WriteBatcher
 from raylite.actors.stream.group import LocalActor
@@ -24,15 +24,15 @@ from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
 C = TypeVar("C", bound=Connection)
-FindActor = Callable[[str], LocalActor | None]
+ActorLookup = Callable[[str], LocalActor | None]
 """A callback that looks up an actor of this process by name. It returns None unless the actor accepts connections."""
 
-TRUNK_CHANNELS: Final = 16_384
+MAX_CHANNELS_PER_SOCKET: Final = 16_384
 """The maximum number of open channels on one multiplexed socket.
 
 Each hosted primary or replica needs a channel, as do some single requests.
 """
-TRUNK_BYTES: Final = 2 * limits.FRAME_BYTES
+MAX_BUFFERED_BYTES_PER_SOCKET: Final = 2 * limits.MAX_FRAME_BYTES
 """The maximum bytes that all channels of a multiplexed socket may buffer together.
 
 Above this limit, the channel with the largest buffer is reset.
@@ -41,39 +41,46 @@ NO_SUCH_ACTOR_REASON: Final = "the actor does not run in the process that was di
 """The reason of the `Unreachable` error for a hosted primary or replica that is not in its last known host."""
 _MAX_BYTES_PER_FLUSH: Final = limits.WRITE_BUFFER_BYTES
 """The maximum bytes of channel backlog that one flush sends, so that a large message does not occupy the event loop."""
-_FIRST_PING_SECONDS: Final = 0.1
+_FIRST_PING_INTERVAL_SECONDS: Final = 0.1
 """The first interval between pings on a multiplexed socket. The interval then doubles with each ping.
 
 It starts short, because the first measured round trip is often inflated by startup.
 """
 
 
-class Trunk(asyncio.Protocol):
+class MultiplexedSocket(asyncio.Protocol):
     """One end of a socket that carries many connections. The dialler opens channels, and the listener accepts them."""
 
     def __init__(
-        self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, *, cork: WriteBatcher, delay: float = 0.0,
-        find: FindActor | None = None,
+        self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, *,
+        write_batcher: WriteBatcher, delay: float = 0.0,
+        find: ActorLookup | None = None,
     ) -> None:  # fmt: skip
         self.peer = peer
         loop = self._loop = asyncio.get_running_loop()
-        self._transport, self._frame_parser, self._cork, self._find = transport, frames, cork, find
-        frames.limit = wire.MAX_TRUNK_FRAME_BYTES
-        self._send_buffer = SendBuffer(loop, transport, cork, delay)
-        self._channels: dict[int, TrunkChannel] = {}
-        self._pending_opens: dict[int, asyncio.Future[str]] = {}
-        self._scheduled_channels: OrderedDict[int, TrunkChannel] = OrderedDict()
+        self._transport, self._frame_parser, self._write_batcher, self._find_actor = (
+            transport,
+            frames,
+            write_batcher,
+            find,
+        )
+        frames.max_frame_bytes = wire.MAX_CHANNEL_FRAME_BYTES
+        self._send_buffer = SendBuffer(loop, transport, write_batcher, delay)
+        self._channels: dict[int, MultiplexedChannel] = {}
+        self._channel_open_futures: dict[int, asyncio.Future[str]] = {}
+        self._channels_with_unsent_data: OrderedDict[int, MultiplexedChannel] = OrderedDict()
         self._last_channel_number = self._buffered_bytes = 0
         self._is_flush_scheduled = False
         self._close_reason: str | None = None
         self._transport_closed_future: asyncio.Future[None] = loop.create_future()
-        self._timer: asyncio.TimerHandle | None = None
+        self._ping_or_close_timer: asyncio.TimerHandle | None = None
         self._pinged_at: float | None = None
-        self._silent_seconds: float | None = None
+        self._peer_silence_seconds: float | None = None
         self._on_round_trip: Callable[[float], None] | None = None
 
     def __repr__(self) -> str:
-        return f"<trunk to {self.peer.actor}, {self._close_reason or f'{len(self._channels)} channels'}>"
+        state = self._close_reason or f"{len(self._channels)} channels"
+        return f"<multiplexed socket to {self.peer.actor_name}, {state}>"
 
     @property
     def is_open(self) -> bool:
@@ -85,26 +92,28 @@ class Trunk(asyncio.Protocol):
         """The number of open channels."""
         return len(self._channels)
 
-    async def open(self, actor: str, caller: LocalActor, kind: type[C]) -> C:
+    async def open_channel(self, actor: str, caller: LocalActor, kind: type[C]) -> C:
         """Return a connection of the class `kind` to an actor in the peer's process, or raise `Unreachable`.
 
         Connecting to a hosted primary or replica takes one round trip. Connecting to the peer itself takes none.
         """
         if self._close_reason is not None:
             raise Unreachable(actor, self._close_reason)
-        if len(self._channels) >= TRUNK_CHANNELS:
+        if len(self._channels) >= MAX_CHANNELS_PER_SOCKET:
             raise Unreachable(actor, _too_many_channels_reason())
         number = self._last_channel_number = self._last_channel_number + 1
-        request = wire.OpenChannel(actor, caller.identity.actor, caller.identity.region)
-        self.send(wire.OPEN, number, wire.encode_open(request))
+        request = wire.OpenChannelRequest(actor, caller.identity.actor_name, caller.identity.region)
+        self.send_frame(wire.OPEN, number, wire.encode_open_request(request))
         connection = self._attach_connection(
-            number, caller, Peer(actor, self.peer.region, self.peer.process), kind
+            number, caller, Peer(actor, self.peer.region, self.peer.process_id), kind
         )
-        if actor == self.peer.actor:
+        if actor == self.peer.actor_name:
             return connection
-        response = self._pending_opens[number] = self._loop.create_future()
-        refusal = f"could not connect: no response within {limits.CONNECT_SECONDS:g} s"
-        timer = self._loop.call_later(limits.CONNECT_SECONDS, self._resolve_pending_open, number, refusal)
+        response = self._channel_open_futures[number] = self._loop.create_future()
+        refusal = f"could not connect: no response within {limits.CONNECT_TIMEOUT_SECONDS:g} s"
+        timer = self._loop.call_later(
+            limits.CONNECT_TIMEOUT_SECONDS, self._resolve_channel_open_future, number, refusal
+        )
         try:
             refusal = await response
         finally:
@@ -119,7 +128,7 @@ class Trunk(asyncio.Protocol):
         """Ping the peer from now on, and abort if it goes silent. `on_round_trip` gets each round trip in ms."""
         self._on_round_trip = on_round_trip
         if self._close_reason is None:
-            self._ping(_FIRST_PING_SECONDS / 2)
+            self._ping(_FIRST_PING_INTERVAL_SECONDS / 2)
 
     def on_closed(self, callback: Callable[[], object]) -> None:
         """Call `callback` soon after the socket has closed."""
@@ -132,13 +141,15 @@ class Trunk(asyncio.Protocol):
             for channel in [*self._channels.values()]:
                 channel.connection.close(reason)
             self.flush()
-            self._end(reason)
+            self._mark_closed_and_end_channels(reason)
             self._transport.close()
-            self._timer = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
+            self._ping_or_close_timer = self._loop.call_later(
+                limits.CONNECTION_CLOSE_TIMEOUT_SECONDS, self._transport.abort
+            )
 
     def abort(self, reason: str) -> None:
         """Close the socket and all its channels at once, and discard unsent data."""
-        self._end(reason)
+        self._mark_closed_and_end_channels(reason)
         self._transport.abort()
 
     async def wait_closed(self) -> None:
@@ -148,37 +159,39 @@ class Trunk(asyncio.Protocol):
     # Called by channels and the write batcher
 
     @property
-    def is_full(self) -> bool:
+    def is_send_buffer_full(self) -> bool:
         """Whether the socket's send buffer is full, so that channels must buffer their data."""
-        return self._send_buffer.paused
+        return self._send_buffer.is_writing_paused
 
-    def send(self, kind: int, number: int, payload: Buffer = b"") -> None:
+    def send_frame(self, kind: int, number: int, payload: Buffer = b"") -> None:
         """Queue a frame for the next flush."""
         if self._close_reason is None:
             self._send_buffer.queue_encoded_frame(kind, number, payload)
             self._flush_soon()
 
-    def schedule(self, channel: TrunkChannel) -> None:
+    def schedule_channel_send(self, channel: MultiplexedChannel) -> None:
         """Queue a channel that has unsent data, so that a later flush sends its next frame."""
-        self._scheduled_channels[channel.number] = channel
+        self._channels_with_unsent_data[channel.channel_number] = channel
         self._flush_soon()
 
     def add_buffered_bytes(self, size: int) -> None:
         """Add `size` to the total of bytes that the channels buffer.
 
-        Above `TRUNK_BYTES`, the channel with the largest buffer is reset.
+        Above `MAX_BUFFERED_BYTES_PER_SOCKET`, the channel with the largest buffer is reset.
         """
         self._buffered_bytes += size
-        if size > 0 and self._buffered_bytes > TRUNK_BYTES:
+        if size > 0 and self._buffered_bytes > MAX_BUFFERED_BYTES_PER_SOCKET:
             largest = max(self._channels.values(), key=attrgetter("buffered_bytes"))
-            largest.reset(f"the connections between two processes buffered more than {TRUNK_BYTES:,} bytes")
+            largest.reset(
+                f"the connections between two processes buffered more than {MAX_BUFFERED_BYTES_PER_SOCKET:,} bytes"
+            )
 
-    def remove(self, channel: TrunkChannel, reason: str) -> None:
+    def remove_channel(self, channel: MultiplexedChannel, reason: str) -> None:
         """Remove a closed channel, and schedule `connection_lost` on the channel's connection."""
-        del self._channels[channel.number]
-        self._scheduled_channels.pop(channel.number, None)
-        self._resolve_pending_open(
-            channel.number, reason or "the connection was closed before it was accepted"
+        del self._channels[channel.channel_number]
+        self._channels_with_unsent_data.pop(channel.channel_number, None)
+        self._resolve_channel_open_future(
+            channel.channel_number, reason or "the connection was closed before it was accepted"
         )
         self._loop.call_soon(channel.connection.connection_lost, ConnectionError(reason) if reason else None)
 
@@ -186,52 +199,57 @@ class Trunk(asyncio.Protocol):
         """Write the queued frames, and a limited amount of the channels' buffered data, to the socket."""
         self._is_flush_scheduled, budget = True, _MAX_BYTES_PER_FLUSH
         try:
-            while self._scheduled_channels and budget > 0 and not self._send_buffer.paused:
-                budget -= self._scheduled_channels.popitem(last=False)[1].send_data_frame()
+            while self._channels_with_unsent_data and budget > 0 and not self._send_buffer.is_writing_paused:
+                budget -= self._channels_with_unsent_data.popitem(last=False)[1].send_data_frame()
         finally:
             self._is_flush_scheduled = False
         self._send_buffer.flush()
-        if self._scheduled_channels and not self._send_buffer.paused:
+        if self._channels_with_unsent_data and not self._send_buffer.is_writing_paused:
             self._loop.call_soon(self._flush_soon)
 
     # Called by the transport
 
     def data_received(self, data: bytes) -> None:
         """Add received bytes to the frame parser, and handle every complete frame."""
-        self._silent_seconds = None
+        self._peer_silence_seconds = None
         self._frame_parser.feed(data)
-        self.read()
+        self.handle_received_frames()
 
     def pause_writing(self) -> None:
         """Make the channels buffer their data, because the socket is full."""
-        self._send_buffer.paused = True
+        self._send_buffer.is_writing_paused = True
 
     def resume_writing(self) -> None:
         """Resume sending the channels' buffered data, because the socket accepts writes again."""
-        self._send_buffer.paused = False
+        self._send_buffer.is_writing_paused = False
         self._flush_soon()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """End all channels, because the socket has closed."""
-        self._end(describe_cause(exc) if exc else "the peer closed the connection")
-        if self._timer is not None:
-            self._timer.cancel()
+        self._mark_closed_and_end_channels(
+            describe_exception(exc) if exc else "the peer closed the connection"
+        )
+        if self._ping_or_close_timer is not None:
+            self._ping_or_close_timer.cancel()
         if not self._transport_closed_future.done():
             self._transport_closed_future.set_result(None)
 
-    def read(self) -> None:
+    def handle_received_frames(self) -> None:
         """Handle the frames that have arrived. The responses of all channels leave in one write."""
-        self._cork.defers_trunk_flushes = True
+        self._write_batcher.defers_multiplexed_socket_flushes = True
         try:
-            while self._close_reason is None and (frame := self._frame_parser.next()) is not None:
+            while self._close_reason is None and (frame := self._frame_parser.next_frame()) is not None:
                 self._handle_frame(*frame)
-            if self._send_buffer.paused and self._send_buffer.unsent_bytes > TRUNK_BYTES:
+            if (
+                self._send_buffer.is_writing_paused
+                and self._send_buffer.unsent_bytes > MAX_BUFFERED_BYTES_PER_SOCKET
+            ):
                 raise ProtocolViolation("the peer keeps sending, but does not read")
         except ProtocolViolation as violation:
             self.abort(f"protocol violation: {violation}")
         finally:
-            self._cork.defers_trunk_flushes = False
-            self._cork.flush()
+            self._write_batcher.defers_multiplexed_socket_flushes = False
+            self._write_batcher.flush()
 
     # Internals
 
@@ -242,11 +260,11 @@ class Trunk(asyncio.Protocol):
                     self._handle_channel_frame(channel, kind, payload)
                 except ProtocolViolation as violation:
                     channel.reset(f"protocol violation: {violation}")
-        elif kind == wire.OPEN and self._find is not None and number > self._last_channel_number:
+        elif kind == wire.OPEN and self._find_actor is not None and number > self._last_channel_number:
             self._last_channel_number = number
-            self._accept_channel(number, payload, self._find)
+            self._accept_channel(number, payload, self._find_actor)
         elif kind == PING:
-            self.send(PONG, number)
+            self.send_frame(PONG, number)
         elif kind == PONG and self._pinged_at is not None:
             began, self._pinged_at = self._pinged_at, None
             if self._on_round_trip is not None:
@@ -254,81 +272,91 @@ class Trunk(asyncio.Protocol):
         else:
             raise ProtocolViolation(f"unexpected frame of kind {kind} for channel {number}")
 
-    def _handle_channel_frame(self, channel: TrunkChannel, kind: int, payload: memoryview) -> None:
+    def _handle_channel_frame(self, channel: MultiplexedChannel, kind: int, payload: memoryview) -> None:
         if kind == wire.DATA:
             channel.receive(payload)
         elif kind == wire.CREDIT:
-            channel.add_credit(wire.decode_credit(payload))
+            channel.add_send_credit(wire.decode_credit(payload))
         elif kind == wire.CLOSE:
-            channel.end(wire.decode_reason(payload))
-        elif self._find is not None:
+            channel.end_locally(wire.decode_close_reason(payload))
+        elif self._find_actor is not None:
             raise ProtocolViolation("only the listener accepts or refuses a channel")
         elif kind == wire.ACCEPT:
-            self._resolve_pending_open(channel.number, "")
+            self._resolve_channel_open_future(channel.channel_number, "")
         else:
-            reason = wire.decode_reason(payload) or NO_SUCH_ACTOR_REASON
-            channel.end(reason)
-            channel.connection.abort_as_refused(reason)
+            reason = wire.decode_close_reason(payload) or NO_SUCH_ACTOR_REASON
+            channel.end_locally(reason)
+            channel.connection.abort_as_undelivered(reason)
 
-    def _accept_channel(self, number: int, payload: memoryview, find: FindActor) -> None:
+    def _accept_channel(self, number: int, payload: memoryview, find: ActorLookup) -> None:
         try:
-            request = wire.decode_open(payload)
+            request = wire.decode_open_request(payload)
         except ProtocolViolation as violation:
-            self.send(wire.REFUSE, number, wire.encode_reason(f"protocol violation: {violation}"))
+            self.send_frame(wire.REFUSE, number, wire.encode_close_reason(f"protocol violation: {violation}"))
             return
-        if len(self._channels) >= TRUNK_CHANNELS:
-            self.send(wire.REFUSE, number, wire.encode_reason(_too_many_channels_reason()))
-        elif (target := find(request.target)) is None:
-            self.send(wire.REFUSE, number, wire.encode_reason(NO_SUCH_ACTOR_REASON))
+        if len(self._channels) >= MAX_CHANNELS_PER_SOCKET:
+            self.send_frame(wire.REFUSE, number, wire.encode_close_reason(_too_many_channels_reason()))
+        elif (target := find(request.target_actor_name)) is None:
+            self.send_frame(wire.REFUSE, number, wire.encode_close_reason(NO_SUCH_ACTOR_REASON))
         elif self._close_reason is None:
             self._attach_connection(
-                number, target, Peer(request.caller, request.region, self.peer.process), Connection
+                number,
+                target,
+                Peer(request.caller_actor_name, request.caller_region, self.peer.process_id),
+                Connection,
             )
-            self.send(wire.ACCEPT, number)
+            self.send_frame(wire.ACCEPT, number)
 
     def _attach_connection(self, number: int, local_actor: LocalActor, peer: Peer, kind: type[C]) -> C:
-        channel = self._channels[number] = TrunkChannel(self, number)
-        frames = FrameParser(limits.FRAME_BYTES)
-        connection = kind(channel, frames, peer, local_actor.handler, local_actor.on_crash, cork=self._cork)
+        channel = self._channels[number] = MultiplexedChannel(self, number)
+        frames = FrameParser(limits.MAX_FRAME_BYTES)
+        connection = kind(
+            channel,
+            frames,
+            peer,
+            local_actor.handler,
+            local_actor.on_crash,
+            write_batcher=self._write_batcher,
+        )
         channel.connection = connection
         local_actor.connections.add(connection)
         return connection
 
-    def _resolve_pending_open(self, number: int, refusal: str) -> None:
-        response = self._pending_opens.pop(number, None)
+    def _resolve_channel_open_future(self, number: int, refusal: str) -> None:
+        response = self._channel_open_futures.pop(number, None)
         if response is not None and not response.done():
             response.set_result(refusal)
 
     def _flush_soon(self) -> None:
         if not self._is_flush_scheduled:
             self._is_flush_scheduled = True
-            self._cork.add_trunk(self)
+            self._write_batcher.add_multiplexed_socket(self)
 
     def _ping(self, paused_seconds: float) -> None:
         # Add up the planned pauses instead of reading the clock, because this process may itself have stalled.
-        silent = 0.0 if self._silent_seconds is None else self._silent_seconds + paused_seconds
-        if silent >= limits.PRIMARY_MISSING_SECONDS:
+        silent = 0.0 if self._peer_silence_seconds is None else self._peer_silence_seconds + paused_seconds
+        if silent >= limits.PRIMARY_UNRESPONSIVE_SECONDS:
             self.abort(
-                f"{self.peer.actor} did not respond to a ping within {limits.PRIMARY_MISSING_SECONDS:g} s"
+                f"{self.peer.actor_name} did not respond to a ping within {limits.PRIMARY_UNRESPONSIVE_SECONDS:g} s"
             )
             return
-        self._silent_seconds = silent
-        pause = min(2 * paused_seconds, limits.PEER_SILENCE_SECONDS)
-        self._timer = self._loop.call_later(pause, self._ping, pause)
+        self._peer_silence_seconds = silent
+        pause = min(2 * paused_seconds, limits.PEER_UNRESPONSIVE_SECONDS)
+        self._ping_or_close_timer = self._loop.call_later(pause, self._ping, pause)
         if self._pinged_at is None:
             self._pinged_at = boottime()
-            self.send(PING, 0)
+            self.send_frame(PING, 0)
 
-    def _end(self, reason: str) -> None:
+    def _mark_closed_and_end_channels(self, reason: str) -> None:
         if self._close_reason is None:
             self._close_reason = reason
             self._frame_parser = FrameParser(0)
-            self._send_buffer.stop()
-            if self._timer is not None:
-                self._timer.cancel()
+            self._send_buffer.discard_frames()
+            if self._ping_or_close_timer is not None:
+                self._ping_or_close_timer.cancel()
             for channel in [*self._channels.values()]:
-                channel.end(reason)
+                channel.end_locally(reason)
 
 
 def _too_many_channels_reason() -> str:
-    return f"the limit of {TRUNK_CHANNELS:,} connections between two processes is reached"
+    return f"the limit of {MAX_CHANNELS_PER_SOCKET:,} connections between two processes is reached"
