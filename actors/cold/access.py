@@ -92,11 +92,11 @@ class RevocableArchiveAccess:
         return Archive(FencedStore(address, connected, lambda: self.is_fenced), self.database_id)
 
     def fence(self) -> None:
-        """Reject new jobs, and make running jobs fail at their next request to the store."""
+        """Revoke access to the archive: reject new jobs, and fail running jobs at their next request to the store."""
         self.is_fenced = True
 
     def check_not_fenced(self) -> None:
-        """Raise `Unreachable` if the access has been fenced."""
+        """Raise `Unreachable` if access to the archive has been revoked, because the service has stopped."""
         if self.is_fenced:
             raise _primary_stopped_error()
 

@@ -87,7 +87,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
 
 
 class RestorePlan(msgspec.Struct, frozen=True):
-    """The objects that restore a database to `goal`: a snapshot, and the log segments from there to `goal`."""
+    """The objects that restore a database to `target_position`: a snapshot, and the log segments that follow it."""
 
     target_position: Bookmark
     manifest: Manifest
@@ -219,7 +219,10 @@ class Archive:
     def find_last_entry_end(
         self, ranges: Sequence[SegmentRange], until_us: int | None = None
     ) -> IndexedChunk | None:
-        """Return the last log chunk in `ranges` that completes an entry no later than `until_us`, or None."""
+        """Return the index record of the last log chunk in `ranges` that completes a log entry, or None.
+
+        Entries with a timestamp after `until_us`, in microseconds since 1970, are ignored.
+        """
         for segment_range in reversed(ranges):
             index = self.segment_reader.read_index(segment_range.segment)
             first, end = (
@@ -238,7 +241,10 @@ class Archive:
         return archive_state
 
     def _inspect_longest_history(self, corrupt: dict[str, str]) -> ArchiveState | None:
-        """Inspect the archive from the snapshot after which the unbroken log extends furthest, normally the newest."""
+        """Return the archive's state, starting from the snapshot whose following log extends furthest without a gap.
+
+        That is normally the newest snapshot.
+        """
         best: ArchiveState | None = None
         problems = dict(corrupt)
         end_sort_key = (0, 0, False)
@@ -292,7 +298,10 @@ class Archive:
     def _read_manifests(
         self, excluded: Collection[str], problems: dict[str, str], until: Bookmark | None = None
     ) -> Iterator[Manifest]:
-        """Yield the readable manifests up to the entry `until` that need no `excluded` object, newest first."""
+        """Yield the readable snapshot manifests at or before the log entry `until`, newest first.
+
+        A manifest that lists an object named in `excluded` is skipped.
+        """
         for name, _ in reversed(self.list_snapshots()):
             if until and name.end_sort_key > (until.epoch, until.sequence, True):
                 continue

@@ -50,10 +50,10 @@ def catch_up(
 
     If the file is already up to date, `generation` is returned unchanged.
 
-    The log is applied to the existing file if it continues from there. Otherwise the whole file is restored.
-    Entries that are uploaded meanwhile are applied too, until a round takes little time. Raises `Unreachable`
-    if the archive extends past `until`, because another primary has then taken over. Also raises as
-    `restore`.
+    The log is applied to the existing file if it continues from there. Otherwise the whole file is restored. Entries
+    that are uploaded meanwhile are applied too, in further rounds, until one finishes quickly. Raises `Unreachable` if
+    the archive extends past `until`, because another primary has then taken over. The errors of a restore from cold
+    storage propagate.
     """
     while True:
         began = boottime()

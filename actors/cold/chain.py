@@ -41,7 +41,10 @@ class SegmentRange(msgspec.Struct, frozen=True):
 
 
 class SegmentChain(msgspec.Struct, frozen=True):
-    """Consecutive ranges of log segments, beginning at `start`. `end_sort_key` orders chains by where they end."""
+    """Consecutive ranges of log segments, which form an unbroken log from `start_position`.
+
+    `end_sort_key` orders chains by where they end.
+    """
 
     start_position: Bookmark
     ranges: tuple[SegmentRange, ...]
@@ -76,11 +79,11 @@ class SegmentChainFinder:
         )
 
     def find_longest_chain(self, start: Bookmark) -> SegmentChain:
-        """Return the chain from the complete entry `start` that extends furthest."""
+        """Return the longest unbroken sequence of log segments that continues from the complete log entry `start`."""
         return self._search_depth_first(start, None)[0]
 
     def find_chain_to(self, start: Bookmark, goal: Bookmark) -> SegmentChain | None:
-        """Return a chain from `start` that ends at the complete entry `goal`, or None if there is none."""
+        """Return an unbroken sequence of log segments from `start` to the complete log entry `goal`, or None."""
         if start.digest == goal.digest:
             return SegmentChain(start, (), (goal.epoch, goal.sequence, True))
         if (start.epoch, start.sequence) >= (goal.epoch, goal.sequence):
@@ -89,7 +92,7 @@ class SegmentChainFinder:
         return chain if reached_goal else None
 
     def _search_depth_first(self, start: Bookmark, goal: Bookmark | None) -> tuple[SegmentChain, bool]:
-        """Search depth first, and return the best chain and whether it ends at `goal`.
+        """Search the log segments depth first for an unbroken sequence. Return the best and whether it ends at `goal`.
 
         Each position is visited once, because all chains that lead to a position hold the same log.
         """

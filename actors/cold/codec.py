@@ -38,7 +38,10 @@ def encode_envelope(magic: bytes, body: msgspec.Struct, version: int = ENVELOPE_
 
 
 def envelope_size(magic: bytes, head: bytes, where: str) -> int:
-    """Return the size of the envelope that starts with `head`. Raise `Corrupt` if the header is invalid."""
+    """Return the size in bytes of the envelope (checksummed header and body) whose first bytes are `head`.
+
+    Raise `Corrupt` if the header is invalid.
+    """
     if len(head) < ENVELOPE_HEADER_BYTES:
         raise Corrupt("cold storage", where, f"the object's header is truncated ({len(head)} bytes)")
     actual_magic, _, length = _ENVELOPE_HEADER_STRUCT.unpack_from(head)
@@ -50,7 +53,7 @@ def envelope_size(magic: bytes, head: bytes, where: str) -> int:
 
 
 def envelope_version(data: bytes) -> int:
-    """Return the version of an envelope whose checksum has been verified."""
+    """Return the format version in a stored object's header. The caller has already verified the checksum."""
     return int(_ENVELOPE_HEADER_STRUCT.unpack_from(data)[1])
 
 

@@ -41,7 +41,7 @@ _MAX_REMEMBERED_FSYNCED_FOLDERS: Final = 4096
 _MAX_OWNER_MARKER_BYTES: Final = 4096
 """An upper bound on the size of the marker object, which records the system that owns a store."""
 _OBJECTS_PER_LIST_PAGE: Final = 1000
-"""The page size of a listing, in objects. Each page has its own timeout."""
+"""The number of objects that a listing of the store reads in one batch. Each batch has its own timeout."""
 
 
 class FsyncCalls:

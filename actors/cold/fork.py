@@ -44,8 +44,8 @@ class ForkRetentionPin(msgspec.Struct, frozen=True, array_like=True):
 def fork_start_position(fork_id: str, parent: Bookmark) -> Bookmark:
     """Return the position after which a fork's log starts: epoch 0, sequence 1, and a digest of the parent's bookmark.
 
-    It differs from the origin, so that a file that was built from the empty database is never mistaken for
-    the fork's.
+    It differs from the position at which other logs start, so that a file that was built from the empty database is
+    never mistaken for the fork's.
     """
     start = initial_bookmark(fork_id)
     return Bookmark(0, 1, start.history, extend_log_digest(start.digest, str(parent).encode()))

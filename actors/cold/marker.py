@@ -79,7 +79,8 @@ def check_store_owner(store: Store, system_id: str) -> None:
 def check_owner_and_upgrade_format(store: Store, system_id: str) -> None:
     """Check that the system owns the store, and upgrade the store's recorded format version if it is older.
 
-    Raises as `check_store_owner`.
+    Raises `Unreachable` if the store has no owner marker, `ForeignDirectory` if another system owns it, and `Corrupt`
+    or `UnsupportedVersion` if the marker cannot be read.
     """
     current = _require_store_owner(store, system_id)
     if current.format_version < DATA_FORMAT_VERSION:

@@ -87,12 +87,15 @@ def clock_record_name(seconds: float) -> str:
 
 
 def parse_clock_record_name(name: str) -> float:
-    """Return the time that `clock_record_name` encoded in an object name. Raise `Corrupt` if the name is invalid."""
+    """Return the reading of the store's clock that an object's name records. Raise `Corrupt` if the name is invalid."""
     return float(_parse_time(name.rpartition("/")[2], name))
 
 
 def listing_start_key(position: Bookmark) -> str:
-    """Return a string that sorts just before the names of all objects that end at or after the position's entry."""
+    """Return the key after which to list a folder, to skip the segments or snapshots that end before a log entry.
+
+    The key sorts just before the names of all objects that end at or after the position's entry.
+    """
     return str(position)[: len("EEEEEEEE-SSSSSSSS-ssssssss")]
 
 

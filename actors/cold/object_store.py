@@ -60,7 +60,10 @@ _PUT_CONFLICT_BACKOFF: Final = Backoff(PUT_CONFLICT_RETRY_SECONDS, OBJECT_STORE_
 _DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _ACCESS_DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 _REQUEST_EXECUTOR: Final = DaemonExecutor(1024, "cold-storage")
-"""The thread pool that sends requests to cold storage. The callers' own pools keep it far below its maximum size."""
+"""The thread pool that sends requests to cold storage.
+
+It stays far below its maximum size, because its callers run in smaller pools.
+"""
 
 
 class StoreWithTimeouts(Store):

@@ -44,9 +44,9 @@ class TimeTravelFileCache:
         files.make_directory(directory)
 
     def get_or_restore_file(self, archive: Archive, goal: Bookmark) -> Path:
-        """Return the path of the database's file as of `goal`, and restore it if necessary.
+        """Return the path of the database's cached file as of the log entry `goal`.
 
-        Raises as `restore`.
+        A missing file is restored from cold storage, and the errors of that restore propagate.
         """
         if goal.history != initial_bookmark(archive.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")

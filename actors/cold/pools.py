@@ -1,6 +1,6 @@
 """The threads for cold storage, which all databases of a process share.
 
-Each kind of work has its own pool, so that it cannot delay the others. Each database uses a pool through an
+Each kind of work has its own pool, so that it cannot delay the others. Each database uses a pool through a
 `ConcurrencyLimitedExecutor`, so that it cannot take all of the threads. The simulator ignores executors, so no state
 passes between its processes.
 """

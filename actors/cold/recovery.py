@@ -85,7 +85,7 @@ class RecoveryStagingStore:
 
     @property
     def last_staged_entry(self) -> tuple[int, int]:
-        """The epoch and sequence number of the last staged entry."""
+        """The epoch and sequence number of the last log entry in the segments that are staged but not yet published."""
         found = [
             one.name.replace(self._staging_prefix, self._log_prefix)
             for one in self._store.list(self._staging_prefix.rstrip("/"))
@@ -162,7 +162,10 @@ def archive_recovery_entry(archive: Archive, rebuilt: RecoveryPoint, snapshot_up
 
 
 def recovered_log_base(rebuilt: RecoveryPoint, members: Members) -> LogBase:
-    """Return the `LogBase` from which the followers' logs start after a recovery: just after the recovery entry."""
+    """Return the point at which the followers' logs start after a database is recovered from cold storage.
+
+    It lies just after the empty entry that begins the new epoch.
+    """
     position = _build_recovery_entry(rebuilt).position
     return LogBase(position, members, (*rebuilt.epochs, (position.epoch, position.sequence)), rebuilt.time_us)
 

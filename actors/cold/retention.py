@@ -38,8 +38,8 @@ class RetentionResult(msgspec.Struct, frozen=True):
     """The result of one retention pass, with the numbers of deleted objects.
 
     Attributes:
-        base_snapshot_name: The name of the base snapshot, before which objects were deleted, or "" if none is old
-            enough.
+        base_snapshot_name: The snapshot from which history is kept, or "" if none is old enough. Only objects before it
+            were deleted.
         failure_reason: Why the pass stopped early, or "".
         corrupt_object_names: The names of the corrupt objects that the pass found.
     """
@@ -76,7 +76,9 @@ class RetentionPass:
         self.verified_snapshot_name = checked
 
     def delete_expired(self) -> RetentionResult:
-        """Delete the expired objects. See `update_retention_reference_time` for how their age is measured.
+        """Delete the snapshots and log segments that are older than the retention period and no longer needed.
+
+        See `update_retention_reference_time` for how their age is measured.
 
         After an interruption, all retained history can be restored, and the next pass continues. Raises the
         store's errors.

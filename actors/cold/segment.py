@@ -55,10 +55,7 @@ class IndexedChunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class CompressedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The record of one zstd frame in a segment's index.
-
-    `offset` counts bytes from the end of the envelope.
-    """
+    """The record of one zstd frame in a log segment's index. `offset` counts bytes from the end of the index."""
 
     offset: int
     compressed_bytes: int
@@ -67,7 +64,7 @@ class CompressedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SegmentIndex(msgspec.Struct, frozen=True, array_like=True):
-    """The index of a log segment, which lists its log chunks after the position `after`, in order."""
+    """The index of a log segment, which lists in order its log chunks, the first of which follows `after_position`."""
 
     database_id: str
     after_position: Bookmark
@@ -85,7 +82,7 @@ class SegmentIndex(msgspec.Struct, frozen=True, array_like=True):
     def count_chunks_up_to(self, position: Bookmark) -> int | None:
         """Return how many of the segment's log chunks lie at or before `position`, or None if it lacks that position.
 
-        The result is 0 for `after`, the position just before the segment.
+        The result is 0 for `after_position`, the position just before the segment.
         """
         if position.digest == self.after_position.digest:
             return 0

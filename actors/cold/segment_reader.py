@@ -43,8 +43,8 @@ class SegmentReader:
     def read_log_chunks(self, name: SegmentName, after: Bookmark, last: Bookmark) -> Iterator[bytes]:
         """Yield a segment's log chunks that follow `after`, up to `last`, verified by the running digest.
 
-        Only the zstd frames that hold them are read. Raises `Corrupt` as `read_index` does, or if the segment
-        lacks either position.
+        Only the zstd frames that hold them are read. Raises `Corrupt` if the segment is missing, corrupt, does not
+        match its name, or lacks either position.
         """
         cached = self._get_cached_segment(name)
         index = cached.index

@@ -29,7 +29,7 @@ class UploadState(msgspec.Struct, frozen=True):
     """The status of a database's uploads.
 
     Attributes:
-        archived_position: The bookmark of the newest archived entry, or "" if it is not yet known.
+        archived_bookmark: The bookmark of the newest archived entry, or "" if it is not yet known.
         pending_upload_bytes: The size of the committed entries that are not yet uploaded.
         oldest_pending_seconds: How long the oldest of those entries has waited.
         failure_reason: Why the last attempt failed, or "".
@@ -89,7 +89,7 @@ class UploadSchedule:
             self._expedited_position = position
 
     def defer_archive_inspection(self, until: float) -> None:
-        """Do not inspect the archive before `until`, unless an upload becomes urgent."""
+        """Postpone the check of where the archived log ends to the time `until`, unless an upload becomes urgent."""
         self._inspection_deferred_until = until
 
     def next_attempt_at(self) -> float | None:
@@ -164,7 +164,7 @@ class UploadSchedule:
         self._archived_log_end = None
 
     def force_inspection(self) -> None:
-        """Make the next attempt an inspection of the archive, and cancel the retry backoff."""
+        """Make the uploader find out where the archived log ends before its next upload, and cancel the backoff."""
         self._archived_log_end, self._retry_at = None, 0.0
 
     @property

@@ -178,7 +178,7 @@ class Uploader:
             await _wait_for_event(self._wake_event, seconds)
 
     async def flush(self, position: Bookmark, seconds: float) -> None:
-        """Wait until `run` has archived the log up to the committed entry `position`.
+        """Wait until the log is in cold storage up to the committed entry `position`. `run` must be running.
 
         Raises `Unreachable` with the current problem after `seconds`, or at once if the archive has another
         history.
@@ -206,7 +206,7 @@ class Uploader:
             await _wait_for_event(self._attempt_ended_event, left)
 
     async def run_due_attempt(self) -> None:
-        """Inspect the archive or upload one segment, if an attempt is due."""
+        """Upload one log segment, or find out where the archived log ends, if the schedule says that either is due."""
         action = self.schedule.begin_attempt(self._environment.now())
         if action is None:
             return

@@ -41,7 +41,7 @@ Up to this size, applying them costs less than handing them to a thread.
 """
 
 PrimaryHistoryCheck = Callable[[Bookmark], Awaitable[Bookmark | None]]
-"""A callback that checks whether the primary's log has an entry from cold storage.
+"""A callback that checks whether the primary's log contains an entry that was restored from cold storage.
 
 It returns None if so, and otherwise another entry to start from. A clone may have uploaded the missing entry.
 """
@@ -177,7 +177,10 @@ class ReplicaDatabase:
         return generation, generation.applied_position != before
 
     def _rebuild_file_at(self, directory: DatabaseDirectory, base: Bookmark) -> DatabaseFileGeneration:
-        """Rebuild the file at the entry where the followers' logs begin. Leave it empty if cold storage fails."""
+        """Restore the database file from cold storage to `base`, the entry where the followers' logs begin.
+
+        The file is left empty if cold storage fails.
+        """
         settings, reason = self._settings, "cold storage holds a different history of this database"
         generation = DatabaseFileGeneration.create_empty(directory, self._database_id, reason)
         try:

@@ -323,7 +323,10 @@ class ReplicaFile:
         )
 
     def _reaches_consistency_target(self, count: int) -> bool:
-        """Return whether the file is consistent once the first `count` pending log chunks are visible."""
+        """Return whether publishing the first `count` pending log chunks would make the file consistent.
+
+        The file is inconsistent until it has all the entries that an earlier process may have partly written.
+        """
         goal = self.consistency_target
         if goal is None or any(
             pending.is_last_in_entry and pending.position.digest == goal.digest
@@ -364,7 +367,10 @@ class ReplicaFile:
         saved.seek(0)
 
     def _restore_pending_chunks(self, saved: IO[bytes]) -> bool:
-        """Append the saved pending chunks to the restarted WAL. Return False if SQLite did not restart the WAL."""
+        """Append the unpublished log chunks, which were saved before a checkpoint, to the restarted WAL.
+
+        Return False if SQLite did not restart the WAL.
+        """
         chunks = self._pending_chunks
         try:
             if not self._wal_appender.detect_wal_restart():

@@ -39,7 +39,10 @@ _BOOT_ID_OFFSET: Final = _HEARTBEAT_OFFSET + _HEARTBEAT_STRUCT.size
 _POSITION_FILE_BYTES: Final = _BOOT_ID_OFFSET + 36
 _POSITION_READ_ATTEMPTS: Final = 100
 _LockFdAndEngine = tuple[int, Engine | None]
-"""One reader's descriptor of the position file, for its shared lock, and its lazily opened SQLite connection."""
+"""One in-process reader's resources: a descriptor for its shared file lock, and a lazily opened SQLite connection.
+
+The lock is on the file in which the replica publishes its visible log position.
+"""
 _OPEN_REPLICAS_LOCK: Final = threading.Lock()
 _OPEN_REPLICAS: Final[dict[Path, InProcessReplica]] = {}
 

@@ -51,7 +51,7 @@ class ReadCounter:
                 counts.slow_queries_by_bucket[exponent] = counts.slow_queries_by_bucket.get(exponent, 0) + 1
 
     def take_counts(self) -> InProcessReadCounts:
-        """Return the counts and start again from zero."""
+        """Return the accumulated statistics of read queries, and reset them to zero."""
         with self._lock:
             counts, self._counts = self._counts, InProcessReadCounts()
         return counts

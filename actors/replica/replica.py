@@ -95,7 +95,7 @@ class Replica(ActorService):
         self.spawn(self._start())
 
     async def up(self) -> None:
-        """Wait, for a limited time, until a hosted replica's file has opened or failed to open.
+        """Wait, for a limited time, until a hosted replica's database file has opened or failed to open.
 
         A host uses this to pace the starts of its replicas. A dedicated replica returns at once.
         """
@@ -181,7 +181,10 @@ class Replica(ActorService):
         return self.watchers.submit(query, watch)
 
     def _get_log_progress(self) -> tuple[Bookmark, LogHistory]:
-        """Return the visible position and the log's history for live queries. Raises if not yet caught up."""
+        """Return the newest log position that readers see, and the log's history, which live queries need.
+
+        Raises if the replica has not yet caught up with its primary.
+        """
         if self._log_subscription is None or not self._replica_database.can_serve_reads:
             raise Unreachable(self.name, "the replica has not caught up with the primary yet")
         return self._visible_position.position, self._log_subscription.replica_log.log_history

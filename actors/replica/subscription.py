@@ -147,7 +147,10 @@ class LogSubscription:
     def _on_changes_applied(
         self, changes: Sequence[ReplicaFileChange], reply: Payload | None, error: BaseException | None
     ) -> Payload | None:
-        """Advance the visible position after changes were applied. Return the reply, or None if they failed."""
+        """Advance the log position that readers see, after changes were applied to the database file.
+
+        Return the reply for the primary, or None if the changes failed.
+        """
         if self._service.is_fenced:
             return None
         if isinstance(error, StorageFull):

@@ -138,7 +138,7 @@ class WalAppender:
         self.end = end
 
     def read(self, written: AppendedFrames) -> bytearray:
-        """Read back frames as they were given to `append`, except for their salts and checksums."""
+        """Read back appended WAL frames. They differ from the caller's original frames only in salts and checksums."""
         size = (written.end.frame_count - written.start.frame_count) * FRAME_BYTES
         frames = bytearray(os.pread(self._fd, size, frame_offset(written.start.frame_count + 1)))
         frames[: len(written.deferred_first_frame_header)] = written.deferred_first_frame_header

@@ -334,7 +334,10 @@ class Connection(asyncio.Protocol):
     async def request(
         self, message: Payload, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
     ) -> Payload | None:
-        """Send a request and return its reply. Unlike `call`, return a `Failure` and its bookmark without raising."""
+        """Send a request and return its reply, even if the reply is a `Failure`, which carries an error and a bookmark.
+
+        `call` raises the error of such a reply instead.
+        """
         return await self._wait_with_timeout(self.start_request(message), seconds)
 
     async def ping(self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS) -> float:
@@ -663,7 +666,7 @@ class Connection(asyncio.Protocol):
 
 
 def stopped_before_reply_error() -> NoReply:
-    """Return the error that a fenced actor sends instead of a result."""
+    """Return the error that an actor sends instead of a request's result once it has been fenced (told to stop)."""
     return NoReply("the actor stopped before it responded", "it had already started to run the request")
 
 

@@ -64,7 +64,7 @@ def new_process_id() -> str:
 class Identity:
     """The name, region and key with which an actor authenticates itself in a handshake.
 
-    `key` comes from `derive_key`. `process_id` is a random id that changes whenever the process restarts.
+    `auth_key` comes from `derive_key`. `process_id` is a random id that changes whenever the process restarts.
     """
 
     actor_name: str
@@ -106,7 +106,7 @@ class Endpoint(msgspec.Struct, frozen=True):
 class _Greeting(msgspec.Struct, frozen=True, array_like=True):
     """The identity and nonce that each side sends in a handshake.
 
-    `expects` names the actor that the connecting side wants to reach. The listening side sends "".
+    `expected_actor_name` names the actor that the connecting side wants to reach. The listening side sends "".
     """
 
     actor_name: str

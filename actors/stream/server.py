@@ -51,7 +51,7 @@ def simulated_region_delay(settings: Settings) -> RegionDelayFunction | None:
 
 
 def reject_request(connection: Connection, payload: Payload) -> None:
-    """Reject a request. This is the handler of the client side of a connection."""
+    """Reject an incoming request. This is the request handler of a client, which only sends requests."""
     raise Unreachable("the connecting process", "the client side of this connection does not accept requests")
 
 
@@ -396,7 +396,10 @@ async def connect_multiplexed_socket(
     tls: TlsContexts | None = None,
     distance: RegionDelayFunction | None = None,
 ) -> MultiplexedSocket:
-    """Return an authenticated multiplexed socket to the process at an endpoint. Raise as `connect`."""
+    """Return an authenticated multiplexed socket to the process at an endpoint.
+
+    Raises `Unauthorized` if the peer has another key, and `Unreachable` for the other failures of `connect`.
+    """
     opened = partial(
         _ConnectionFactory(identity.region, distance, write_batcher).create_multiplexed_socket, None
     )

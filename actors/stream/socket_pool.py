@@ -58,7 +58,10 @@ class MultiplexedSocketPool:
         self._is_stopped = False
 
     async def socket_to_process(self, name: str) -> MultiplexedSocket:
-        """Return the multiplexed socket to the named follower or host, connecting if needed. Raise as `connect`."""
+        """Return the multiplexed socket to the named follower or host, connecting if needed.
+
+        Raises `Unauthorized` if the peer has another key, and `Unreachable` if connecting fails.
+        """
         shared_socket = self._sockets_by_process_name.get(name)
         return (
             shared_socket
@@ -67,7 +70,10 @@ class MultiplexedSocketPool:
         )
 
     async def socket_to_endpoint(self, endpoint: Endpoint) -> MultiplexedSocket:
-        """Return the multiplexed socket to the process that serves an endpoint. Raise as `connect`."""
+        """Return the multiplexed socket to the process that serves an endpoint, connecting if needed.
+
+        Raises `Unauthorized` if the peer has another key, and `Unreachable` if connecting fails.
+        """
         process = endpoint.listening_process_endpoint()
         shared_socket = self._sockets_by_endpoint.get(process)
         return (
