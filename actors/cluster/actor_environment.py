@@ -23,7 +23,7 @@ ray: Any = _ray  # Ray leaves parts of its API untyped
 
 
 def ray_peers(call_process: ActorCall) -> PeerActorClient:
-    """Return a `PeerActorClient` object for calling actors through Ray.
+    """Return the client through which this process calls raylite's actors by name, using Ray.
 
     While Ray's head node is slow, it gets the actors' endpoints from the routing actor instead of looking them up.
     """
@@ -49,7 +49,7 @@ class RayActorEnvironment:
 
     @cached_property
     def peers(self) -> PeerActorClient:
-        """The object through which this actor calls the others. It is created in the actor's process."""
+        """The client through which this actor calls other actors. It is created in the actor's process."""
         return ray_peers(self._call_process)
 
     def node_address(self) -> str:
@@ -57,7 +57,7 @@ class RayActorEnvironment:
         return str(ray.util.get_node_ip_address())
 
     async def ensure_spare_worker_process(self, marker: Path) -> None:
-        """Have Ray keep an idle worker process on this node."""
+        """Have Ray keep an idle worker process on this node, so that a replacement actor starts sooner."""
         await ray_actors.ensure_spare_worker(
             marker, partial(run_head_request, nodes.run_task_in_disposable_worker)
         )

@@ -170,7 +170,7 @@ class RayConnection:
         return sorted({node.region for node in await run_head_request(nodes.live_nodes)})
 
     async def node_report(self) -> NodeReport:
-        """Return the Ray nodes that raylite keeps in use, each with the reason."""
+        """Return the Ray nodes that raylite keeps in use, and why it needs each of them."""
         return await run_head_request(nodes.report_held_nodes)
 
     async def follower_names(self) -> list[str]:

@@ -36,7 +36,7 @@ def check_cluster_version(found: str) -> None:
 
 
 def node_version_error(node: str, found: str) -> UnsupportedVersion:
-    """Return the error for a node on which another version is installed."""
+    """Return the error for a Ray node on which another version of raylite is installed."""
     return UnsupportedVersion(
         f"node {node[:8]}",
         found,
@@ -65,7 +65,7 @@ def make_version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
 
 
 def old_client_error() -> NotAllowed:
-    """Return the error that rejects a 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
+    """Return the error that rejects a raylite 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
     return NotAllowed(
         f"using a cluster of raylite {RELEASE_VERSION} from {RELEASE_WITHOUT_VERSION_CHECK}",
         f"Install raylite {RELEASE_VERSION} for this program.",

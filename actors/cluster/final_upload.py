@@ -50,7 +50,7 @@ TOTAL_TIMEOUT_SECONDS: Final = (
 _MAX_LISTED_FAILURES: Final = 5
 
 PrimaryOperation = Callable[[Primary, str, str], Awaitable[None]]
-"""An operation on one primary. It is called with a proxy, the actor's name and the id of its database."""
+"""An async operation on one primary. It gets a proxy for the primary, its actor name and its database's id."""
 
 
 class UploadOutcome(Enum):
@@ -64,7 +64,7 @@ class UploadOutcome(Enum):
 
 
 class UploadReport(msgspec.Struct, frozen=True):
-    """The outcome of an upload and, if writes may have been left out, the reason."""
+    """How the upload to cold storage at shutdown ended and, if writes may have been left out, the reason."""
 
     outcome: UploadOutcome
     reason: str = ""
@@ -116,7 +116,7 @@ def upload_in_subprocess(cluster: ClusterFile, *, closing: bool) -> UploadReport
 
 
 def main() -> None:
-    """Run the child process of `upload_in_subprocess`: read the request from standard input, and print the report."""
+    """Run the child process that uploads to cold storage: read its request from stdin, and print its report."""
     cluster, closing = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[ClusterFile, bool])
     answer = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # Ray prints cluster events to standard output
@@ -159,7 +159,7 @@ async def upload_awake_databases(
         registry_id: The id of the catalogue's database.
         primaries: The dedicated actors to flush even if the registry cannot list the awake databases.
         hosts: The hosts whose guests to flush in that case too.
-        closing: See `upload_in_subprocess`.
+        closing: Whether the cluster is stopped next, so that primaries must stop accepting queries.
     """
 
     async def flush(primary: Primary, _actor: str, _database_id: str) -> None:

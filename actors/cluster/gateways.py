@@ -43,7 +43,7 @@ class Listen(msgspec.Struct, frozen=True):
 
 
 def gateway_name(node: str, port: int) -> str:
-    """Return the actor name of the gateway that listens on this node id and port."""
+    """Return the actor name of the HTTP gateway that listens on this node id and port."""
     return f"{_ACTOR_NAME_PREFIX}:{node[:12]}:{port}"
 
 

@@ -54,7 +54,7 @@ class HeadNodeMonitor:
 
     @contextlib.contextmanager
     def monitor_request(self) -> Generator[None]:
-        """Monitor a request to the head node that the block awaits, and start a probe if the request is slow.
+        """Time the request to Ray's head node inside the `with` block, and probe the head if the request is slow.
 
         Raise `Unreachable` at once if the head is known to be down.
         """

@@ -73,7 +73,10 @@ def runtime_env_actor_options() -> dict[str, Any]:
 
 
 def runtime_env_for_system(job: Mapping[str, Any], needs_files: Callable[[], bool]) -> dict[str, Any]:
-    """Return a job's `runtime_env` without its files, unless raylite or another field may need them."""
+    """Return the `runtime_env` for raylite's actors: the Ray job's `runtime_env` without its uploaded files.
+
+    The files are kept if raylite itself, or another field of the `runtime_env`, may need them.
+    """
     others = {field: value for field, value in job.items() if field not in _EMPTY_PACKAGE_BY_ENV_FIELD}
     is_independent = all(
         field in _ENV_FIELDS_NOT_NEEDING_JOB_FILES or field.startswith("_ray_") for field in others
@@ -84,9 +87,10 @@ def runtime_env_for_system(job: Mapping[str, Any], needs_files: Callable[[], boo
 
 
 def runtime_env_overrides(system: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields that a new actor must override to get the `runtime_env` `system`.
+    """Return the `runtime_env` fields that a new actor must override to get raylite's environment.
 
-    `own` is the `runtime_env` of the creating process, which the actor would otherwise inherit.
+    `system` is the `runtime_env` that the actor should have. `own` is the `runtime_env` of the creating process, which
+    the actor would otherwise inherit.
     """
     wanted = {field: empty for field, empty in _EMPTY_PACKAGE_BY_ENV_FIELD.items() if field in own} | dict(
         system
@@ -122,7 +126,10 @@ def _needs_job_files() -> bool:
 
 
 def _uses_job_files(variables: tuple[str, ...]) -> bool:
-    """Return whether raylite, one of its dependencies or a file that a variable names comes from the job's files."""
+    """Return whether this process depends on the Ray job's uploaded files.
+
+    It does if they contain raylite, one of its dependencies, or a file that an environment variable names.
+    """
     paths = [__file__]
     paths += [os.path.abspath(part) for value in variables for part in value.split(os.pathsep) if part]
     try:

@@ -204,7 +204,7 @@ class RayCluster:
         return await run_head_request(list_actor_names, "gateway:")
 
     async def move_gateway(self, name: str, node: str) -> None:
-        """Have a gateway hand its work over to a successor on `node`, and kill it."""
+        """Drain and kill an HTTP gateway, after it has started a replacement on `node` if one is needed."""
         with contextlib.suppress(Error):  # a gateway that does not respond must go too
             await self._call_actor(
                 name,

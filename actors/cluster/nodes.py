@@ -50,12 +50,12 @@ ACCELERATOR_LABEL = "ray.io/accelerator-type"
 _HEAD_RESOURCE = "node:__internal_head__"
 _ACCELERATOR_RESOURCES = ("GPU", "TPU", "neuron_cores", "HPU", "NPU")
 _REGISTRY_PLAN_DECODER = msgspec.msgpack.Decoder(RegistryStartArguments)
-"""Decodes a `RegistryStartArguments`.
+"""Decodes the registry actor's start arguments, which are stored in the GCS.
 
-Built at import, as msgspec can crash if two threads first decode a type at once.
+It is built at import, because msgspec can crash if two threads first decode a type at once.
 """
 _registry_plan_lock = threading.Lock()
-"""Serializes updates of the `RegistryStartArguments` in the GCS, so that the registry's threads lose no update."""
+"""Serializes updates of the registry's start arguments in the GCS, so that its threads lose no update."""
 _REGISTRY_PLAN_KEY = b"registry-plan"
 _ROUTING_POLICY_KEY = b"routing-policy"
 _RAYLITE_VERSION_KEY = b"version"
@@ -74,7 +74,7 @@ def live_nodes() -> list[Node]:
 
 @lru_cache(maxsize=1)
 def _autoscaled_nodes(workers: frozenset[str]) -> frozenset[str]:
-    """Return those of the workers that the autoscaler or KubeRay started. Such nodes have a node type."""
+    """Return the worker nodes that Ray's autoscaler or KubeRay started. Such nodes have a node type."""
     types = ray_private.node_types() if workers else {}
     return frozenset(node for node in workers if types.get(node))
 
@@ -119,7 +119,10 @@ def scan_data_directories(
     *,
     fatal: tuple[type[Error], ...] = (),
 ) -> dict[str, DirectoryContents]:
-    """Return the contents of each node's data directory, by node id. See `run_on_nodes` for nodes that fail."""
+    """Return the contents of each node's data directory, by node id.
+
+    Nodes that do not respond in time are omitted. See `run_on_nodes` for other failures.
+    """
     return run_on_nodes(nodes, partial(_holding, data_dir), failed, fatal=fatal)
 
 
@@ -268,7 +271,10 @@ def _make_remote_task(function: Callable[..., object], **options: Any) -> Any:
 
 
 def _call(_work: object) -> None:
-    """Raise `NotAllowed` for raylite 0.1.0, which calls this function by name to read and write a node's disk."""
+    """Reject a raylite 0.1.0 client with `NotAllowed`.
+
+    That release calls this function by name, in a Ray task, to read and write a node's disk.
+    """
     raise compatibility.old_client_error()
 
 
@@ -318,15 +324,13 @@ def cluster_lock(name: str, seconds: float) -> Generator[None]:
 
 
 def store_registry_plan(plan: RegistryStartArguments) -> None:
-    """Store the `RegistryStartArguments`, from which the registry is started, in the GCS, so that any process can read
-    it.
-    """
+    """Store the registry actor's start arguments in the GCS, so that any process can start the registry."""
     ray_private.kv_put(_RAYLITE_VERSION_KEY, compatibility.VERSION.encode())
     ray_private.kv_put(_REGISTRY_PLAN_KEY, msgspec.msgpack.encode(plan))
 
 
 def store_registry_members(members: Members) -> None:
-    """Update the followers of the catalogue's log in the `RegistryStartArguments` in the GCS.
+    """Record which followers now replicate the catalogue's log, in the registry's start arguments in the GCS.
 
     The nodes' data directories keep the initial membership.
     """
@@ -334,7 +338,7 @@ def store_registry_members(members: Members) -> None:
 
 
 def store_follower_sites(sites: Sequence[FollowerLocation], goal: StorageNodeGoal) -> None:
-    """Update the followers' locations and the target number of nodes in the `RegistryStartArguments` in the GCS."""
+    """Record the followers' nodes and the target number of nodes, in the registry's start arguments in the GCS."""
     _update_registry_plan(sites=tuple(sites), goal=goal)
 
 
@@ -346,7 +350,7 @@ def _update_registry_plan(**changes: object) -> None:
 
 
 def load_registry_plan() -> RegistryStartArguments | None:
-    """Return the `RegistryStartArguments`, from which the registry is started, or None if the GCS has none.
+    """Return the registry actor's start arguments from the GCS, or None if none are stored.
 
     Raise `UnsupportedVersion` if another version of raylite stored it.
     """
@@ -432,7 +436,7 @@ def actors_by_node() -> dict[str, list[str]]:
 
 
 def report_held_nodes() -> NodeReport:
-    """Return the Ray nodes that raylite keeps in use, each with the reason. Calls no raylite actor. Blocks."""
+    """Return the Ray nodes that raylite keeps in use, and why it needs each. Calls no raylite actor. Blocks."""
     plan = load_registry_plan()
     if plan is None:
         return NodeReport()

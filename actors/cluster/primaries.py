@@ -27,9 +27,10 @@ async def for_each_primary(
     step: Callable[[Primary, DatabaseEntry], Awaitable[None]],
     seconds: float,
 ) -> None:
-    """Run `step`, which must not raise, for the primary of each database. Each call of a primary may take `seconds`.
+    """Run the async function `step` for the primary of each database in `entries`. `step` must not raise.
 
-    Concurrency is limited for each process, so that a host that hangs delays only its own guests.
+    `seconds` is the timeout of each call to a primary. Concurrency is limited per actor process, so that a host actor
+    that hangs delays only the primaries that run in it.
     """
     by_process: dict[str, list[DatabaseEntry]] = {}
     for entry in entries:
@@ -57,7 +58,7 @@ async def _call_via_last_known_host(
     *arguments: object,
     seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
 ) -> Any:
-    """Call an actor through `host`, where the catalogue last placed it. If it no longer runs there, look it up."""
+    """Call a primary in the host actor that the catalogue last recorded for it. If it has moved, look it up."""
     try:
         return await route_calls_through_host(call, host)(actor, method, *arguments, seconds=seconds)
     except Unreachable as error:

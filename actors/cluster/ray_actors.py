@@ -55,7 +55,7 @@ def list_running_or_restarting(prefix: str) -> list[str]:
 
 
 def kill(handle: Any) -> None:
-    """Kill a handle's actor without a restart by Ray, which frees its name."""
+    """Kill the actor of a handle, and free its name. Ray does not restart the actor."""
     ray.kill(handle, no_restart=True)
 
 
@@ -222,7 +222,7 @@ def options_pinned_to_node(node: str) -> dict[str, Any]:
 
 
 _MAX_SPARE_WORKER_ATTEMPTS = 2
-"""The maximum number of tasks that `ensure_spare_worker` runs to make Ray start an idle worker process."""
+"""The maximum number of dummy tasks that are run to make Ray start an idle worker process."""
 _BUSY_LOAD_PER_CPU = 3
 """The load average per CPU above which no spare Ray worker is started, as that would delay starting actors."""
 

@@ -65,7 +65,7 @@ async def call_process(
 
 
 peers: Final = ray_peers(call_process)
-"""The `PeerActorClient` object through which this process calls raylite's actors by name."""
+"""The client through which this process calls raylite's actors by name."""
 call: Final = peers.call
 """Calls a method of a named actor, which may be a hosted primary or replica. See `PeerActorClient.call`."""
 

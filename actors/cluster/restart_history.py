@@ -16,14 +16,15 @@ from raylite.policies.restarts import Restart, history_with_restart, recent_rest
 _HISTORY_GCS_KEY: Final = b"restarts"
 _HISTORY_DECODER: Final = msgspec.msgpack.Decoder(tuple[Restart, ...])
 _store_executor: Final = DaemonExecutor(1, "raylite-restarts")
-"""The thread that stores restarts. With a single one, a process cannot overwrite its own entries.
+"""The thread that writes the history of actor restarts to the GCS.
 
-Two processes can still overwrite each other's, but the log has every restart.
+There is only one, so that a process cannot overwrite its own entries. Two processes can still overwrite each other's
+entries, but the log files record every restart.
 """
 
 
 def read() -> tuple[Restart, ...]:
-    """Return the recent restarts, newest first. Blocks."""
+    """Return the recent restarts of raylite's actors from the GCS, newest first. Blocks."""
     stored = ray_private.kv_get(_HISTORY_GCS_KEY)
     return recent_restarts(_HISTORY_DECODER.decode(stored), time.time()) if stored else ()
 

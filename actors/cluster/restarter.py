@@ -90,7 +90,7 @@ class RestarterBackend(Protocol):
 
 
 class RayRestarterBackend:
-    """Implements the restarter's port `RestarterBackend` with Ray."""
+    """Creates, watches and kills actors on Ray for the `Restarter`. Implements `RestarterBackend`."""
 
     kv_keys, kv_get = staticmethod(ray_private.kv_keys), staticmethod(ray_private.kv_get)
     kv_put, kv_delete = staticmethod(ray_private.kv_put), staticmethod(ray_private.kv_delete)
@@ -266,7 +266,7 @@ class Restarter:
             self._on_restart(name, cause, message)
 
     def _start_from_recipe(self, name: str, recipe: bytes) -> Any:
-        """Start an actor from its pickled recipe, and return its handle or None.
+        """Start an actor from its pickled class, options and arguments (its recipe). Return its handle, or None.
 
         A recipe that does not work here, such as a gateway's on a node without its packages, is logged and given up.
         """

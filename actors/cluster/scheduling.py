@@ -28,12 +28,12 @@ def actor_placement_options(
     gone, Ray gives the actor up, and raylite starts it again with new options.
 
     Args:
-        region: See `ranked_node_groups`, also for `avoid`, `strictly` and `off_head`.
+        region: The preferred region, or "".
         avoid: A node to avoid.
         strictly: Whether to prefer another region to the node `avoid`.
-        node: The node to use if raylite holds it and it is not draining.
+        node: The node to use, if it has a follower and is not draining.
         off_head: Whether to prefer workers to the head.
-        sites: Where the followers run, if Ray does not have the system's plan yet.
+        sites: Where the followers run, if the GCS does not have the registry's start arguments yet.
 
     Raises:
         Unreachable: The cluster has no node that raylite may use.

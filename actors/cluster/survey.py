@@ -66,10 +66,10 @@ def choose_follower_sites(
         nodes: All live nodes.
         disks: The disks that can be used.
         known: Where the followers were before.
-        virtual: The regions that share one node.
+        virtual: The simulated regions, which share one node.
         spare: Whether to make up for followers that are not placed. Otherwise they count, since they may return.
-        goal: See `StorageNodeGoal`.
-        growth: See `ExtraNodeRequest`.
+        goal: The number and kind of storage nodes to keep.
+        growth: A request for more storage nodes than `goal` asks for.
 
     Raises:
         Corrupt: Two disks have the journal of one follower, and it is not known which of them the follower uses.
@@ -99,7 +99,7 @@ def choose_follower_sites_at_startup(
     spare: bool,
     take_autoscaled: bool,
 ) -> tuple[tuple[FollowerLocation, ...], StorageNodeGoal]:
-    """Return the followers' nodes and the target number of nodes for a starting system. See `choose_follower_sites`.
+    """Choose the node of each follower, and the target number of storage nodes, when a system starts.
 
     A program may start raylite while the autoscaler's workers exist only for that program's tasks. Such workers
     therefore get followers only if no other node is usable, or if `take_autoscaled` is set, as it is when an operator

@@ -196,7 +196,10 @@ def start_ray(address: str) -> None:
 
 
 def _is_loopback_only(address: str) -> bool:
-    """Return whether Ray would miss the cluster at `address` by replacing loopback with the outward address."""
+    """Return whether the cluster at `address` can be reached only through loopback.
+
+    Ray would fail to connect to it, because Ray replaces a loopback address with the machine's external address.
+    """
     is_replaced = ray_node.with_loopback_alias(address) != address
     return is_replaced and is_listening(address) and not is_listening(ray_private.resolve_address(address))
 
@@ -281,12 +284,12 @@ def start_system(
         virtual: The regions to simulate on this process's node. If there are none, the nodes' labels are the regions.
         regions: The coordinates of the regions.
         wan: Whether to delay messages between simulated regions.
-        cold: See `claim_cold_storage`.
+        cold: The folder or URL of cold storage, "off", or "" for the default.
         hibernate_seconds: The idle time after which a database hibernates.
-        retention_seconds: See `DataDirectory.update_retention_seconds`.
+        retention_seconds: The retention period of cold storage, or 0 to keep the previous period.
         retry_seconds: The number of seconds for which to repeat the wait for the registry after a failure.
-        overrides: See `DataDirectory.update_config`.
-        take_autoscaled: See `survey.choose_follower_sites_at_startup`.
+        overrides: Changes to the stored settings, which later starts keep.
+        take_autoscaled: Whether the autoscaler's workers may get followers even if other nodes are usable.
 
     Raises:
         Unreachable: The registry did not open in time.

@@ -28,9 +28,10 @@ def skip_environment_copy() -> Generator[None]:
 
 
 def ray_init_context() -> AbstractContextManager[None]:
-    """Return a context manager for `ray.init` that applies an active `skip_environment_copy`.
+    """Return a context manager in which `ray.init` does not copy the `uv run` environment to workers.
 
-    It does nothing if the user has set `RAY_ENABLE_UV_RUN_RUNTIME_ENV`.
+    It has an effect only inside `skip_environment_copy`, and only if the user has not set
+    `RAY_ENABLE_UV_RUN_RUNTIME_ENV`.
     """
     if _skip_environment_copy_stack and _UV_RUN_VARIABLE not in os.environ:
         return ray_private.override_constant(_UV_RUN_VARIABLE, False)

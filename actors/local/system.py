@@ -89,7 +89,10 @@ class LocalSystem:
         self._is_stopping = False
 
     async def start(self, overrides: Mapping[str, float | str] | None = None) -> Settings:
-        """Create the system or reopen the stored one. See `start_system` for `overrides` and the errors."""
+        """Start the in-process system: create it, or reopen the one in the data directory.
+
+        `overrides` changes the stored settings. See `start_system` for the errors.
+        """
         self._loop = asyncio.get_running_loop()
         await asyncio.to_thread(data_format.check_stored_formats, self._data_directory.path)
         self._data_directory.lock()
@@ -184,14 +187,20 @@ class LocalSystem:
             await self._remove_and_fence_actor(name).stop()
 
     def stop_calling_actor(self, name: str, surroundings: _LocalActorEnvironment) -> None:
-        """Stop the actor instance that was given this environment. A newer actor with the same name keeps running."""
+        """Stop an actor at its own request. A newer instance with the same name keeps running.
+
+        The environment object identifies the instance that made the request.
+        """
         if self._actor_environments.get(name) is surroundings:
             self._start_actor_stop_task(self._remove_and_fence_actor(name).stop())
 
     def crash_and_restart_actor(
         self, name: str, surroundings: _LocalActorEnvironment, error: BaseException
     ) -> None:
-        """Simulate a process crash of the actor instance that was given this environment: fence it, then restart it."""
+        """Simulate a crash of an actor's process: fence the actor, then restart it.
+
+        The environment object identifies the instance to crash.
+        """
         if self._actor_environments.get(name) is surroundings:
             traceback.print_exception(error)
             make = self._actor_factories[name]

@@ -250,7 +250,7 @@ class DataDirectory:
         return given or before
 
     def read_config(self) -> Config:
-        """Return the settings of the previous start. Raise `Corrupt` if the stored ones are invalid."""
+        """Return the settings that the system's previous start stored. Raise `Corrupt` if they are invalid."""
         try:
             return checked_config(self._read_json_file("settings.json", dict[str, Any]))
         except ParameterError as error:

@@ -35,7 +35,7 @@ def check_stored_formats(path: Path, cold: str = "") -> None:
 
 
 def check_followers_support_format(answers: Iterable[object]) -> None:
-    """Raise `UnsupportedVersion` if so many followers responded with that error that the rest are no quorum."""
+    """Raise `UnsupportedVersion` if a majority of followers responded that they cannot read their stored data."""
     errors = [error_from_failure(one) for one in answers if isinstance(one, Failure)]
     refusals = [one for one in errors if isinstance(one, UnsupportedVersion)]
     if len(refusals) >= majority(limits.FOLLOWERS):

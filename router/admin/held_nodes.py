@@ -1,4 +1,4 @@
-"""Reports which Ray nodes raylite uses, and so keeps the autoscaler from removing."""
+"""Reports the Ray nodes that raylite uses, which Ray's autoscaler therefore cannot remove."""
 
 from __future__ import annotations
 

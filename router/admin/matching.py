@@ -20,7 +20,7 @@ from raylite.router.execution.background import background
 T = TypeVar("T")
 
 RETRY_DEADLINE_SECONDS: Final = 60.0
-"""The time after an operation's first attempt beyond which `with_retries` starts no retry.
+"""How long after its first attempt a failed operation on one database may still be retried.
 
 It is longer than a failover, and than the restart of a host actor that is full of databases.
 """
@@ -33,7 +33,7 @@ def is_pattern(text: str) -> bool:
 
 
 async def count_matching_databases(pattern: str) -> int:
-    """Return the number of matching databases, or raise `ParameterError` if there is none."""
+    """Return the number of databases whose names match a GLOB pattern. Raise `ParameterError` if none does."""
     total = (
         (await api.database_page(pattern, "", 1)).total_matches if pattern else 0
     )  # the registry reads "" as "*"
@@ -47,7 +47,7 @@ async def count_matching_databases(pattern: str) -> int:
 async def matching_databases(
     pattern: str, after: str = "", last: str | None = None
 ) -> AsyncGenerator[DatabaseEntry]:
-    """Yield the matching databases whose names sort after `after` and not after `last`, in order."""
+    """Yield the databases that match a GLOB pattern, in name order, limited to `after` < name <= `last`."""
     while True:
         entries = (await api.database_page(pattern, after, DATABASES_PER_PAGE)).entries
         if not entries:

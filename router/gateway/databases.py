@@ -19,8 +19,8 @@ from raylite.router.query.router import Router
 class GatewayDatabases:
     """Finds and manages databases for the HTTP API, on one event loop and for one client region.
 
-    Implements `Databases` and `DatabaseManager`. The route of an awake database is cached, so the registry is not on
-    the path of its queries.
+    Implements `DatabaseFinder` and `DatabaseManager`. The route of an awake database is cached, so the registry is
+    not on the path of its queries.
     """
 
     def __init__(self, runtime: Runtime, region: str) -> None:

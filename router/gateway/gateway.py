@@ -38,7 +38,7 @@ _LISTEN_FAILURE_ADVICE: Final = (
 class Gateway:
     """An actor that serves the HTTP API until it is drained.
 
-    If it cannot listen, it retries, and `up` reports why.
+    If it cannot listen on its port, it keeps retrying, and its `up` method raises the reason.
     """
 
     def __init__(self, name: str, listen: Listen, settings: Settings) -> None:

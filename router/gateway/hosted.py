@@ -55,7 +55,7 @@ async def hosted(
         spool: A directory for import and export files, which nothing else may use.
         rate: The maximum number of requests per second for each client, or 0.0 for no limit.
         authorizer: Custom access control, which replaces raylite's API tokens.
-        is_stopping: See `application`.
+        is_stopping: Ends event streams early once it returns true.
     """
     runtime = Runtime(settings)
     databases = GatewayDatabases(runtime, region)

@@ -1,4 +1,4 @@
-"""The ASGI application that serves D1's protocols.
+"""The ASGI application that serves Cloudflare D1's protocols.
 
 Any server can mount it (docs/guides/moving-from-d1.md).
 """

@@ -1,4 +1,4 @@
-"""The protocol between workerd's D1 binding and its service, served under `/d1/{name or id}`.
+"""The HTTP protocol of a Cloudflare Worker's D1 database binding in workerd, served under `/d1/{name or id}`.
 
 miniflare's framing of the protocol is supported too. workerd can add headers to a binding's requests but
 cannot change their path, so a header can also name the database.
@@ -53,7 +53,7 @@ _ACCESS_DENIED_MESSAGE: Final = (
 
 
 class BindingRequest(msgspec.Struct, frozen=True):
-    """The parsed path and headers of a request from a Worker's D1 binding.
+    """The parsed path and headers of a request from a Cloudflare Worker's D1 database binding.
 
     Attributes:
         action: The last segment of the path.
@@ -67,7 +67,7 @@ class BindingRequest(msgspec.Struct, frozen=True):
 
 
 class D1BindingRoutes:
-    """The routes of the D1 binding's protocol, as an ASGI application."""
+    """An ASGI application with the routes that a Cloudflare Worker's D1 database binding calls."""
 
     def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats) -> None:
         self._databases, self._authorizer, self._query_stats = databases, authorizer, stats

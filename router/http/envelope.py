@@ -114,7 +114,7 @@ def without_surrogates(text: str) -> str:
 
 
 EXPECTED_ERRORS: Final = (RejectedRequest, RefusedQuery, RequestValidationError, HTTPException, Error)
-"""The exception types that `error_response` accepts."""
+"""The exception types that are turned into an HTTP error response. Any other exception is raised again."""
 
 
 def classify_error(error: Exception) -> tuple[int, int, str]:

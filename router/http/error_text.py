@@ -1,6 +1,7 @@
-"""Formats errors as D1 does: `<message>[ at offset N]: SQLITE_<PRIMARY>[ (extended: SQLITE_<EXTENDED>)]`.
+"""Formats error messages as Cloudflare D1 does.
 
-An error that D1 does not have keeps raylite's message, which says whether a write can have taken effect.
+The format is `<message>[ at offset N]: SQLITE_<PRIMARY>[ (extended: SQLITE_<EXTENDED>)]`. An error that D1 does not
+have keeps raylite's message, which says whether a write can have taken effect.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ STATEMENT_TOO_LONG_MESSAGE: Final = "statement too long: SQLITE_TOOBIG"
 VACUUM_NOT_ALLOWED_MESSAGE: Final = "cannot VACUUM from within a transaction: SQLITE_ERROR"
 VALUE_TOO_BIG_MESSAGE: Final = "string or blob too big: SQLITE_TOOBIG"
 RETRYABLE_ERROR_PREFIX: Final = "Network connection lost."
-"""The prefix of a temporary error. D1's documentation tells Workers to retry an error that contains this text."""
+"""The prefix of a temporary error's message. Cloudflare D1's documentation tells Workers to retry on this text."""
 
 _WRONG_PARAMETER_COUNT_PREFIX: Final = "Incorrect number of bindings"
 _ABSOLUTE_PATH_PATTERN: Final = re.compile(r"(?<![^\s'\"(])(?:/[^\s/]+)+/([^\s/]+)")
@@ -40,11 +41,11 @@ _TRANSACTION_NOT_ALLOWED_MESSAGE: Final = (
 
 
 class RefusedQuery(Exception):
-    """A request that D1's rules reject before any statement runs. The message is sent to the client."""
+    """A request that breaks Cloudflare D1's rules, rejected before any statement runs. The client gets the message."""
 
 
 def query_error_text(error: Error) -> str:
-    """Return the error message for a failed query. A forbidden statement gets the message that D1 gives for it."""
+    """Return the error message for a failed query. A forbidden statement gets Cloudflare D1's message for it."""
     if isinstance(error, NotAllowed):
         return (
             _TRANSACTION_NOT_ALLOWED_MESSAGE

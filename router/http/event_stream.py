@@ -46,7 +46,7 @@ def encode_server_sent_event(name: str, data: object, event_id: str = "") -> byt
 
 
 class OpenEventStreams:
-    """Counts and limits an application's open event streams, which all end soon after `is_stopping` returns true."""
+    """Counts and limits the open streams of server-sent events. All end soon after the server begins to stop."""
 
     def __init__(self, is_stopping: Callable[[], bool]) -> None:
         self._is_stopping = is_stopping

@@ -257,12 +257,15 @@ async def _stream_changes(
 
 
 def _encode_id_field(cursor: str) -> bytes:
-    """Encode a cursor as an `id` field without data, which advances the point at which the client would resume."""
+    """Encode a change feed cursor as a server-sent `id` field without data, so that the client resumes there."""
     return f"id: {cursor}\n\n".encode()
 
 
 def _encode_position_event(cursor: str) -> bytes:
-    """Encode a cursor as a `position` event. npm's `eventsource` before version 5 ignores an id without data."""
+    """Encode a change feed cursor as a server-sent `position` event, from which the client can resume.
+
+    An `id` field alone is not enough, because npm's `eventsource` before version 5 ignores an id without data.
+    """
     return encode_server_sent_event("position", {"cursor": cursor}, cursor)
 
 

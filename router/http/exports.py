@@ -49,7 +49,7 @@ class Export:
 
     @property
     def is_evictable(self) -> bool:
-        """Whether the export may be evicted, which it may once its file has been downloaded."""
+        """Whether the export may be discarded early to free space. That is so once its file has been downloaded."""
         return self.is_downloaded
 
     @property
@@ -149,7 +149,7 @@ class ExportRoutes:
         return self._exports.add(lambda: Export(entry, path, self._spool.start_job(work), self._spool))
 
     async def _allocate_export_path(self) -> Path:
-        """Return a path for a new export file. If the spool is full, evict the downloaded exports first."""
+        """Return a path for a new export file. If the spool directory is full, first delete downloaded exports."""
         try:
             return await self._spool.new_path()
         except Overloaded:

@@ -1,4 +1,4 @@
-"""Serves the two GraphQL queries of `wrangler d1 info` and `insights` from this gateway's query statistics.
+"""Serves query statistics by GraphQL to Cloudflare's `wrangler d1 info` and `wrangler d1 insights`.
 
 This is not a GraphQL parser. Regular expressions find `limit` and `orderBy` in the query.
 """

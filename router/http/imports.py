@@ -83,7 +83,7 @@ class Upload:
 
     @property
     def idle_ttl_seconds(self) -> float:
-        """The seconds for which an idle import is kept, while it awaits its file, `ingest`, or a poll of its result."""
+        """The seconds for which an idle import is kept while it waits for the client to upload, start or poll it."""
         return limits.HTTP_FILE_SECONDS
 
     def discard(self) -> None:

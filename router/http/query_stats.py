@@ -1,4 +1,4 @@
-"""Statistics of the queries that this process has served, for `wrangler d1 info` and `insights`.
+"""Statistics of the queries that this process has served, for Cloudflare's `wrangler d1 info` and `insights`.
 
 They are kept by database, hour and SQL in a table of limited size, which drops the least recently run
 statement.

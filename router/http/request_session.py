@@ -1,4 +1,4 @@
-"""Runs one request's statements in the session of its bookmark, and formats the results for D1's binding."""
+"""Runs one HTTP request's statements in a database session, and formats the results as Cloudflare D1 does."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raylite.router.http.requests import StatementGroup
 
 
 class RequestSession:
-    """A session that lasts for one HTTP request.
+    """A database session, which orders queries by bookmark, that lasts for one HTTP request.
 
     Args:
         target: The database.
@@ -58,16 +58,19 @@ class RequestSession:
 def open_session(
     target: TargetDatabase, constraint: str | None, dialect: Dialect, *, may_write: bool
 ) -> SessionAsker:
-    """Return the session of one request. See `RequestSession` for the arguments and errors."""
+    """Open the database session in which one HTTP request's queries run, starting from the client's bookmark.
+
+    See `RequestSession` for the arguments and errors.
+    """
     seconds = min(limits.D1_REQUEST_SECONDS, target.router.config.max_query_seconds)
     state = _initial_session_state(constraint)
     return SessionAsker(target.router, target.database_id, seconds, state, dialect, only_reads=not may_write)
 
 
 def _may_have_or_fail_clause(statement: Statement) -> bool:
-    """Return whether the statement may use OR FAIL.
+    """Return whether the statement may use SQLite's OR FAIL conflict clause.
 
-    After a failure, SQLite keeps the rows that such a statement has already changed, but D1 keeps none.
+    After a failure, SQLite keeps the rows that such a statement has already changed, but Cloudflare D1 keeps none.
     """
     return "FAIL" in statement.sql.upper()
 
@@ -103,9 +106,10 @@ def estimate_response_bytes(asked: TimedAnswer) -> int:
 def format_results(
     asked: TimedAnswer, groups: Sequence[StatementGroup], results_format: str
 ) -> list[dict[str, object]]:
-    """Format a query's results as D1's JSON, with one result for each `StatementGroup`.
+    """Format a query's results as Cloudflare D1's JSON, with one result for each SQL string of the request.
 
-    A result has the rows of the group's last statement, and the summed changes of all its statements.
+    Each string is a group of statements. A result has the rows of the group's last statement, and the summed changes of
+    all its statements.
     """
     formatted: list[dict[str, object]] = []
     begin = 0
@@ -121,7 +125,7 @@ def format_results(
 
 
 def failure_body(text: str) -> dict[str, object]:
-    """Return the response body for a failed statement or batch. The binding reads only `error`."""
+    """Return the response body for a failed statement or batch. Cloudflare's D1 binding reads only `error`."""
     return {"success": False, "error": text}
 
 

@@ -1,4 +1,4 @@
-"""Turns a request's JSON into statements, with D1's rules for parameters and for what is rejected before it runs."""
+"""Turns a request's JSON into SQL statements, with Cloudflare D1's rules for parameters and invalid requests."""
 
 from __future__ import annotations
 
@@ -45,16 +45,16 @@ _BAD_PARAMETER_MESSAGE: Final = (
 
 
 class SqlWithParams(msgspec.Struct):
-    """One SQL string with its parameters, as a Worker's D1 binding sends it."""
+    """One SQL string with its parameters, as a Cloudflare Worker's D1 database binding sends it."""
 
     sql: str
     params: list[object] | None = None
 
 
 class StatementGroup(msgspec.Struct, frozen=True):
-    """The statements of one `SqlWithParams`.
+    """The statements into which one SQL string of a request is split.
 
-    The last one gets the entry's parameters, and its rows are the result.
+    The last statement gets the string's parameters, and its rows are the result.
     """
 
     statements: tuple[Statement, ...]
@@ -107,9 +107,9 @@ def pause_gc() -> Generator[None]:
 
 
 def split_into_statement_groups(sent: Iterable[SqlWithParams]) -> list[StatementGroup]:
-    """Split each entry into its statements, and bind its parameters. Raises `RefusedQuery`.
+    """Split each SQL string of a request into its statements, and bind its parameters. Raises `RefusedQuery`.
 
-    As in D1, an entry with only comments and whitespace gets no group, and a request with only such entries
+    As in Cloudflare D1, a string with only comments and whitespace gets no group, and a request with only such strings
     is refused.
     """
     entries, groups, remaining = list(sent), list[StatementGroup](), limits.BATCH_STATEMENTS

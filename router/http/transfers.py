@@ -67,7 +67,7 @@ class SpoolDirectory:
         removing.add_done_callback(self._removal_tasks.discard)
 
     async def wait_for_removals(self) -> None:
-        """Wait until the removals that `remove` has started are complete."""
+        """Wait until all files that are being deleted in the background are gone."""
         await asyncio.gather(*self._removal_tasks, return_exceptions=True)
 
     async def close(self) -> None:
@@ -148,7 +148,7 @@ class TransferJob(Generic[T]):
 
     @property
     def error_message(self) -> str | None:
-        """The message of `error` for the client, or None."""
+        """The message that tells the client why the job failed, or None if it has not failed."""
         return None if self.error is None else error_text(self.error)
 
     def take_progress_messages(self) -> list[str]:
@@ -177,7 +177,7 @@ TRANSFER_KEY_BYTES = 24
 
 
 class Transfer(Protocol):
-    """An import or export that a `TransferTable` can hold."""
+    """The interface of an HTTP import or export that the gateway keeps between requests, until it expires."""
 
     @property
     def is_busy(self) -> bool:
