@@ -80,7 +80,10 @@ class RoutingMethods(Protocol):
     """The methods of the routing actor that clients call."""
 
     async def watch(self, subscription: str = "", version: int = 0, /) -> RouteChanges:
-        """Long-poll for changed routes of the subscribed databases. `version` numbers the last response received."""
+        """Long-poll for changed routes of the subscribed databases.
+
+        `version` is the version of the last response that the client received.
+        """
 
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str], /
@@ -91,7 +94,7 @@ class RoutingMethods(Protocol):
         """Store a pickled routing policy, and send it to every client."""
 
     async def endpoint_of(self, actor: str, /) -> Endpoint:
-        """Return where another actor listens."""
+        """Return the network endpoint at which the named actor listens."""
 
 
 class RegistryMethods(Protocol):
@@ -112,7 +115,7 @@ class RegistryMethods(Protocol):
         """Return the host of each primary or replica, or "" for one that is not hosted."""
 
     async def overview(self) -> SystemOverview:
-        """Return the actors that should run, and how many nodes may be lost."""
+        """Return the actors that should run, and the number of node failures that the system tolerates."""
 
     async def create(
         self,
@@ -200,7 +203,9 @@ class InternalRegistryMethods(Protocol):
         """
 
     async def former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
-        """Return the subset of `database_ids` in whose databases the follower is certainly no longer a member."""
+        """Return the ids, among `database_ids`, of the databases that certainly no longer have the follower as a
+        member.
+        """
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
         """Ask to hibernate an idle database. Return whether its actors were stopped."""

@@ -122,7 +122,10 @@ class RayBackend(ClusterBackend, Protocol):
         """Return the regions of the live nodes, sorted and without duplicates."""
 
     async def node_report(self) -> NodeReport:
-        """Return the nodes that raylite keeps in use, and why it needs each. This works without any raylite actor."""
+        """Return the Ray nodes that raylite occupies, each with the reason why it is needed.
+
+        This works without any raylite actor.
+        """
 
     async def follower_names(self) -> list[str]:
         """Return the names of all followers, including replaced ones whose nodes are gone."""

@@ -101,7 +101,10 @@ class Cluster(Protocol):
         """Return the live nodes."""
 
     async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:
-        """Start those of these followers whose actors were killed permanently. Their nodes must be alive."""
+        """Start a new actor for each of the given followers whose actor was killed permanently.
+
+        Their nodes must be alive.
+        """
 
     async def scan_disks_and_start_followers(
         self,
@@ -146,10 +149,13 @@ class ActorEnvironment(Protocol):
         """Return the address at which other nodes reach this node."""
 
     async def ensure_spare_worker_process(self, marker: Path, /) -> None:
-        """Keep a process ready on this node for the next actor. The node's actors share the file `marker`."""
+        """Keep an idle Ray worker process ready on this node, so that the next actor starts quickly.
+
+        The node's actors coordinate this through the file `marker`.
+        """
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
-        """Set a metric. A metric always has the same tag names."""
+        """Set the value of a gauge metric. Every call for one metric must use the same tag names."""
 
     def start_log_file(self, folder: Path, actor: str) -> None:
         """Write the actor's log to a file in `folder`, if the actor has a process of its own."""

@@ -41,8 +41,9 @@ class PeerActorClient:
     """Finds and calls a system's actors by name. A hosted primary or replica is called through its host.
 
     Args:
-        call_process: The cluster's call of an actor that has a process of its own.
-        is_lookup_slow: Returns whether the cluster would be slow to find this actor, but not the routing actor.
+        call_process: Calls a method of an actor that has its own process.
+        is_lookup_slow: Returns whether the cluster would be slow to find an actor, so that the routing actor should be
+            asked for its endpoint.
     """
 
     def __init__(
@@ -180,7 +181,7 @@ class PeerActorClient:
 
 
 async def first_successful_lookup(attempt: Callable[[], Coroutine[object, object, T]], actor: str) -> T:
-    """Start another attempt every `ACTOR_LOOKUP_RETRY_SECONDS`, and return the result of the first one that succeeds.
+    """Start an actor lookup every `ACTOR_LOOKUP_RETRY_SECONDS`, and return the first successful result.
 
     If all attempts that were started have failed, raise the last one's error. Raise `Unreachable` at the deadline.
     """

@@ -49,7 +49,10 @@ class _ActorProxy:
 
 
 def route_calls_through_host(call: ActorCall, host: str) -> ActorCall:
-    """Return a function that calls the guests of one host. Without a host, return `call`."""
+    """Return an `ActorCall` that reaches a hosted primary or replica through `host`.
+
+    If `host` is "", return `call` unchanged.
+    """
 
     async def call_guest(
         actor: str, method: str, /, *arguments: object, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS

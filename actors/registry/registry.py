@@ -97,7 +97,7 @@ class Registry:
         environment: The cluster as an actor sees it.
         cluster: Starts, stops and calls actors.
         sites: Where the followers run.
-        rebuilt: See `SystemRecord`.
+        rebuilt: The catalogue's recovery point if the system was rebuilt from cold storage, or None.
     """
 
     def __init__(
@@ -234,7 +234,7 @@ class Registry:
         return repr(self.primary)
 
     def fence(self) -> None:
-        """Stop serving at once, without waiting for anything. See `Service.fence`."""
+        """Stop serving at once, without waiting for anything. See `ActorService.fence`."""
         self.primary.fence()
 
     async def stop(self) -> None:
@@ -381,7 +381,7 @@ class Registry:
         return [self._awake_databases.host_of(actor) for actor in actors]
 
     async def overview(self) -> SystemOverview:
-        """Return the actors that should run, and how many nodes may be lost."""
+        """Return the actors that should run, and the number of node failures that the system tolerates."""
         if has_quorum := self.primary.has_quorum():
             try:
                 await self._wait_until_catalogue_open()
@@ -462,7 +462,7 @@ class Registry:
     async def ensure(
         self, name: str, location_hint: str, near: str, placement: str = "auto"
     ) -> DatabaseEntry:
-        """Return a database as `lookup` does, and create it if it does not exist. Safe to repeat."""
+        """Return a database's entry. First create the database, or finish its creation, if needed. Safe to repeat."""
         with contextlib.suppress(DatabaseNotFound):
             return await self.lookup(name)
         with contextlib.suppress(DatabaseExists):
@@ -728,7 +728,7 @@ class Registry:
     async def find_colocated_followers(self) -> dict[str, tuple[str, ...]]:
         """Return, by database name, the followers that should be replaced to spread the database over more nodes.
 
-        See `placement.crowded`.
+        See `policies.placement.followers.crowded`.
         """
         known = {REGISTRY_DATABASE: (followers_of(self.primary.members), self.primary.region)}
         known |= {one.name: (followers_of(one.members), one.region) for one in await self.databases()}

@@ -36,7 +36,7 @@ class PeriodicChecks:
         self._node_check_wakeup, self._data_removal_wakeup = asyncio.Event(), asyncio.Event()
 
     def on_catalogue_open(self) -> None:
-        """Begin the checks that need the catalogue."""
+        """Start the periodic checks that read the catalogue, now that it is open."""
         self._is_catalogue_open = True
         self._node_check_wakeup.set()
 

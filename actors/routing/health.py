@@ -54,7 +54,7 @@ class _WatchedHost:
 
 
 class HealthMonitor:
-    """Polls hosts and dedicated actors for health. A host's poll costs time only for its changed or lagging guests.
+    """Polls hosts and dedicated actors for health. Polling a host processes only its changed or lagging guests.
 
     Args:
         peers: Calls the actors.

@@ -25,7 +25,7 @@ class ClientRouteSubscription:
         database_names: The databases that the client uses.
         changed_databases: Those of them that changed after the last response.
         last_response_version: The number of the last response.
-        last_request_sequence: The number of the last change to `names`.
+        last_request_sequence: The sequence number of the client's last request to change `database_names`.
         needs_routing_policy: Whether the next response must carry the routing policy.
         wakeup: Set while there is something to send.
     """
@@ -105,7 +105,7 @@ class ClientRouteSubscriptions:
                 subscriber.wakeup.set()
 
     def notify(self, names: Iterable[str]) -> None:
-        """Wake the clients that use these databases."""
+        """Mark these databases as changed, and end the long polls of the clients that subscribe to them."""
         for name in names:
             for one in self._by_database.get(name, {}).values():
                 one.changed_databases[name] = None

@@ -49,7 +49,7 @@ class ReconnectingActorLink:
         self._task = service.spawn(self._run())
 
     def request_connection(self) -> None:
-        """Allow an on-demand link one more attempt, if it has no connection."""
+        """Let an on-demand link make one more attempt to connect, if it is not connected."""
         if self._connect_requested_event is not None and (
             self.connection is None or not self.connection.is_open
         ):

@@ -143,7 +143,7 @@ class QueryResponder:
         work.seconds += seconds
 
     def _find_or_create_statement_totals(self, sql: str) -> StatementTotals:
-        """Find or create the statistics of a SQL statement that is not cached."""
+        """Return a SQL statement's statistics after a cache miss. Create them if the statement is new."""
         text = without_literals(sql.strip()[: limits.MAX_SQL_CHARACTERS_IN_STATS])
         if text not in self.statement_totals and len(self.statement_totals) >= self._max_tracked_statements:
             longest = nlargest(

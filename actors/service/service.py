@@ -44,7 +44,7 @@ from raylite.policies.system import Settings, database_of_actor
 SpawnTask = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task of an actor. If the task fails, the actor crashes."""
 _LOOP_ITERATIONS_TO_FLUSH_ERRORS: Final = 2
-"""Event loop iterations that `Service.stop` waits, so that rejected requests' errors reach their connections."""
+"""Event loop iterations that `ActorService.stop` waits, so that rejected requests' errors reach their connections."""
 
 
 class ActorService:

@@ -60,7 +60,7 @@ class AwakeDatabases:
 
     @property
     def occupied_hosts(self) -> list[str]:
-        """The hosts that have guests."""
+        """The names of the hosts that run at least one primary or replica."""
         return [host for host, guests in self._guests_by_host.items() if guests]
 
     def guests(self, host: str) -> list[str]:

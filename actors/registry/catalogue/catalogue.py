@@ -231,7 +231,9 @@ class Catalogue:
         return count
 
     async def add_replica_regions(self, regions: Sequence[str]) -> None:
-        """Add replicas in these regions to each database that is not awake, if its replication covers them."""
+        """Add replicas in `regions` to the entry of each database that is not awake, where its replication setting asks
+        for them.
+        """
         for replication, replicas in await self.run("SELECT DISTINCT replication, replicas FROM databases"):
             before = _decode_regions(replicas)
             wanted = ReplicationSetting.parse(str(replication)).wanted_replica_regions({*regions, *before})
@@ -264,7 +266,7 @@ class Catalogue:
         return [str(row[0]) for row in rows]
 
     async def tombstones_awaiting_follower_drop(self) -> list[Tombstone]:
-        """Return the oldest tombstones whose data the followers may still have, up to one page."""
+        """Return one page of tombstones, oldest first, of deleted databases whose data the followers may still hold."""
         rows = await self.run(
             "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
             limits.CATALOGUE_PAGE_ROWS,
@@ -317,13 +319,12 @@ class Catalogue:
         )
 
     async def has_recorded_system_rebuild(self, system_id: str) -> bool:
-        """Return whether `record_system_rebuild` has recorded the databases' recovery points for the system with this
-        id.
-        """
+        """Return whether the catalogue already holds the recovery points of this system's rebuild from cold storage."""
         return bool(await self.run("SELECT id FROM systems WHERE id = ?", system_id))
 
     async def record_system_rebuild(self, system_id: str, rebuilt: Mapping[str, RecoveryPoint]) -> None:
-        """Record the recovery points by database id and remove all members, in one transaction.
+        """Record a rebuild of the whole system from cold storage, in one transaction: store each database's recovery
+        point and clear its members.
 
         Tombstones lose their members too. The catalogue's history then diverges from the lost system's.
         """
@@ -336,7 +337,7 @@ class Catalogue:
         )
 
     async def record_database_rebuild(self, database_id: str, rebuilt: RecoveryPoint) -> None:
-        """Record one database's recovery point and remove its members, in one transaction."""
+        """Record a database's rebuild from cold storage: store its recovery point and clear its members, atomically."""
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) VALUES (?, ?)"
         await self._run_statements(
             Statement(f"UPDATE databases SET {_CLEAR_MEMBERS_SQL} WHERE id = ?", (database_id,)),

@@ -75,7 +75,7 @@ class CataloguePrimary(Primary):
 
     @property
     def members(self) -> Members:
-        """The catalogue's members, as far as they are known."""
+        """The followers that hold the catalogue's log, as far as this primary knows them."""
         return self.replicator.core.members if self.replicator else self.config.members
 
     def time_us(self) -> int:

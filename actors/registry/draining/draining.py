@@ -31,8 +31,7 @@ _NO_OTHER_NODE_MESSAGE = "there is no other node that raylite may use"
 
 
 class DrainCoordinator:
-    """Watches for draining nodes, and directs their `NodeEvacuator` and the `DrainingFollowerReplacer` of their
-    followers.
+    """Watches for draining nodes, has their actors moved to other nodes, and has their followers replaced.
 
     Args:
         survey_soon: Has the surveyor check the nodes, so that it starts the followers that are now missing.

@@ -108,7 +108,10 @@ class NodeEvacuator:
         self._is_uploading_logs = False
 
     def start_next_moves(self, actors: Mapping[str, str], moved: Callable[[], None]) -> None:
-        """Start the next stage of moves. `actors` maps each actor that must move to its current node."""
+        """Start to move the next group of actors off the draining nodes.
+
+        `actors` maps each actor that must move to its current node.
+        """
         self.move_errors_by_actor = {
             actor: why for actor, why in self.move_errors_by_actor.items() if actor in actors
         }
@@ -166,7 +169,7 @@ class NodeEvacuator:
             await self._cluster.move_gateway(actor, (await self._choose_target_follower_site(region)).node)
 
     async def _move_registry(self, node: str) -> None:
-        """Have the routing actor replace this registry, after a short wait for running changes.
+        """Have the routing actor replace this registry, after a short wait for database changes in progress.
 
         An interrupted change is safe, but its caller would not learn the outcome.
         """

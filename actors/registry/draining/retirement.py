@@ -72,9 +72,10 @@ class DrainingFollowerReplacer:
             self.last_error_message = ""
 
     async def run(self, is_quiet: asyncio.Event) -> None:
-        """Replace followers in all databases after each call of `set_followers_to_replace`, until cancelled.
+        """Replace the draining nodes' followers in all databases whenever that is requested, until cancelled.
 
-        Each pass first waits a limited time for the event, which is set while no critical move runs.
+        Each pass over the databases first waits a limited time for `is_quiet`. That event is set while no actor on
+        which the databases' availability depends is moving.
         """
         while True:
             await self._wakeup.wait()

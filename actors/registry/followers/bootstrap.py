@@ -39,7 +39,9 @@ class LogBootstrapper:
         )
 
     async def choose_and_join_followers(self, entry: DatabaseEntry) -> Members:
-        """Choose five followers and have them join. An unresponsive follower is replaced by another.
+        """Choose five followers for a database, and ask each to join it as a member.
+
+        An unresponsive follower is replaced by another.
 
         Raises:
             Unreachable: Fewer than five followers can join.

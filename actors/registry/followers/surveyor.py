@@ -77,7 +77,7 @@ class NodeSurveyor:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """The error of the last `check_nodes`, or else the disks that the last scan found unusable."""
+        """Messages for the status: why the last node check failed, or else which disks the last scan found unusable."""
         return self._node_check_errors or self._disk_problems
 
     async def live_nodes(self, *, cached: bool = False) -> Sequence[Node]:
@@ -86,13 +86,13 @@ class NodeSurveyor:
         return [*self._live_nodes_by_id.values()]
 
     async def nodes_for_actors(self, *, cached: bool = False) -> Sequence[Node]:
-        """Return the nodes on which actors start. See `storage_nodes.serving_nodes`."""
+        """Return the nodes on which new actors may be started. See `storage_nodes.serving_nodes`."""
         await self._refresh_nodes(cached=cached)
         return self._cached_nodes_for_actors
 
     @property
     def has_scanned_disks(self) -> bool:
-        """Whether the followers' locations in `sites` are known to be current.
+        """Whether the nodes' disks have been scanned, so that `follower_sites` is known to be current.
 
         A restarted registry begins with the locations that were passed to its first process.
         """
@@ -106,7 +106,7 @@ class NodeSurveyor:
         return frozenset(node.id for node in self._live_nodes_by_id.values() if node.draining)
 
     async def regions(self, *, cached: bool = False) -> tuple[str, ...]:
-        """Return the regions in which raylite has nodes, or the virtual ones."""
+        """Return the regions in which raylite has nodes, or the simulated regions if there are any."""
         if self._simulated_regions:
             return self._simulated_regions
         return tuple(dict.fromkeys(node.region for node in await self.nodes_for_actors(cached=cached)))

@@ -57,8 +57,8 @@ class DatabaseDeleter:
     async def _quiesce_and_upload(self, entry: DatabaseEntry) -> float:
         """Quiesce the primary, which uploads its last writes.
 
-        Return the time until which it accepts no write, infinity if the upload was given up, or minus infinity if the
-        caller must look at the database again.
+        Return the time until which the primary accepts no write. Return infinity if the upload was given up, and minus
+        infinity if the caller must read the database's entry again and retry.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.LAST_UPLOAD_SECONDS):

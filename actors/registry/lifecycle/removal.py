@@ -105,7 +105,7 @@ class ColdStorageRemover:
 
     Args:
         catalogue: Holds the tombstones.
-        removal: Is made due when an abandoned fork gets a tombstone.
+        removal: Is told that a tombstone is pending when an abandoned fork gets one.
         settings: The system's settings.
         clock_us: Returns the Unix time in microseconds.
         open_at: Opens the store at a location.

@@ -40,9 +40,9 @@ class DatabaseWaker:
         self._wake_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
 
     async def wake(self, name: str, *, briefly: bool = False) -> DatabaseEntry:
-        """Wake a database and return its entry.
+        """Wake a hibernating database and return its catalogue entry.
 
-        See `Registry.wake`, and `DatabaseActorReconciler.prepare_database_wake` for `briefly`.
+        With `briefly`, the database will soon hibernate again, so it takes no dedicated slot. See `Registry.wake`.
         """
         if name not in self._pending_wakes_by_name:
             entry, instance = self._databases.find_active(name), self._reconciler.primary_instance(name)

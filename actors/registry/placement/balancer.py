@@ -24,9 +24,11 @@ from raylite.policies.placement import promotion
 from raylite.policies.placement.hosts import effective_placement_mode, max_dedicated_databases
 
 _MOVE_RETRY_SECONDS: Final = 15.0
-"""Time before a failed move is tried again. Each attempt pauses the database's queries."""
+"""Time before a failed move of a database is tried again. Each attempt pauses the database's queries."""
 _LOAD_SAMPLE_SECONDS: Final = 10.0
-"""Period over which the load of the dedicated databases is measured, while a hosted one waits for a slot."""
+"""Period over which the load of the dedicated databases is measured, while a busy hosted database waits for a dedicated
+slot.
+"""
 _MAX_CONCURRENT_LOAD_SAMPLES: Final = 16
 
 
@@ -73,7 +75,7 @@ class PlacementBalancer:
             self._spawn(self._replace_stuck_host(host, report.stuck_actors))
 
     async def run(self) -> None:
-        """Move databases until cancelled."""
+        """Move databases between hosts and dedicated actors as their load and placement require, until cancelled."""
         self._databases_to_check |= dict.fromkeys(
             self._databases.awake_databases.entries_by_name
         )  # the system's placement may have changed
@@ -169,7 +171,7 @@ class PlacementBalancer:
         return self._placement_mode(entry) is PlacementMode.AUTO and not is_cooling_down
 
     async def _measure_dedicated_query_rates(self) -> dict[str, float]:
-        """Measure the queries per second of the dedicated databases that may be demoted."""
+        """Measure the queries per second of the dedicated databases that may be moved to a shared host."""
         awake = self._databases.awake_databases
         entries = [
             awake.entries_by_name[name]

@@ -71,7 +71,9 @@ class HostSupervisorDependencies:
 
 
 class HostSupervisor:
-    """Keeps one host running. Its guests are not supervised singly, because an idle one has no lease but is alive.
+    """Keeps one host running.
+
+    Its guests are not supervised individually, because an idle guest is alive but holds no lease.
 
     Attributes:
         node: The node on which the host runs or should start, or "".

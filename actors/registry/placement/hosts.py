@@ -93,7 +93,7 @@ class HostPool:
             _ = self[name]
 
     async def remove(self, name: str) -> None:
-        """Stop a host that has no guests, without a successor. Raises an `Error`."""
+        """Stop a host that has no guests, and do not start a replacement. Raises an `Error`."""
         if guests := self._awake_databases.occupied_slots(name):
             raise Unreachable(name, f"the host still has {guests:,} guests")
         await self[name].stop()

@@ -112,7 +112,10 @@ class DatabaseActorReconciler:
             self.schedule_reconcile(database_of_actor(actor))
 
     def primary_instance(self, name: str) -> ActorInstance | None:
-        """Return the `ActorInstance` of a database's primary, or None. Each move or restart creates a new object."""
+        """Return the reconciler's record of a database's primary, or None.
+
+        Each move or restart creates a new object.
+        """
         return next(
             (
                 instance
@@ -376,7 +379,7 @@ class DatabaseActorReconciler:
 
 
 def with_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:
-    """Return the entry with replicas in those of `regions` that its replication setting covers.
+    """Return a database's entry with a replica added in each of `regions` that its replication setting asks for.
 
     A region whose nodes are down keeps its replica.
     """
@@ -387,7 +390,7 @@ def with_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> Databa
 
 
 def has_static_replicas(entry: DatabaseEntry) -> bool:
-    """Return whether a database's replicas run whenever it is awake, even in hosts."""
+    """Return whether a database's replicas always run while it is awake, even in hosts, and not only on demand."""
     return ReplicationSetting.parse(entry.replication).mode is ReplicationMode.STATIC
 
 

@@ -42,7 +42,7 @@ class RoutePublisher:
         self._wakeup, self._publish_lock = asyncio.Event(), asyncio.Lock()
 
     def mark_changed(self, name: str) -> None:
-        """Publish a database's route soon."""
+        """Mark a database's route as changed, so that it is sent to the routing actor soon."""
         if (
             self._delivered_table_version or self._publish_lock.locked()
         ):  # otherwise the next message has every route
@@ -50,7 +50,7 @@ class RoutePublisher:
         self._wakeup.set()
 
     async def run(self) -> None:
-        """Publish changes until cancelled."""
+        """Send changed routes to the routing actor, until cancelled."""
         while True:
             await self._wakeup.wait()
             self._wakeup.clear()
@@ -60,7 +60,10 @@ class RoutePublisher:
             )
 
     async def flush(self) -> None:
-        """Publish the pending changes now. After a failure, `check_routing_actor` repairs the table."""
+        """Send the pending route changes to the routing actor now.
+
+        After a failure, `check_routing_actor` repairs the table.
+        """
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
                 await self.publish(whole=False)

@@ -68,7 +68,7 @@ class FollowerLogAudit:
     A hibernating database has no primary that would notice a lost follower.
 
     Args:
-        page: Returns up to a number of databases whose names follow a name.
+        page: Returns a page of databases, given the name after which it starts and its maximum size.
         present: Returns the followers on live nodes.
         ask: Calls a follower.
         repair: Repairs one database.
@@ -114,12 +114,12 @@ class FollowerLogAudit:
         return self._log_holder_sets_last_pass | self._log_holder_sets_this_pass
 
     def add_log_holder_set(self, members: Members | None) -> None:
-        """Add the members of a database that the audit may not have seen yet to `log_holder_sets`."""
+        """Record which followers hold a database's log, because the audit may not have reached that database yet."""
         if members is not None:
             self._log_holder_sets_this_pass.add(frozenset(followers_of(members)))
 
     def forget_followers(self, followers: Collection[str]) -> None:
-        """Remove from `log_holder_sets` every set with one of these followers, which belong to no database any more."""
+        """Discard the audit results that name any of these followers, which are no longer members of any database."""
         self._log_holder_sets_last_pass = {
             one for one in self._log_holder_sets_last_pass if one.isdisjoint(followers)
         }
@@ -128,7 +128,7 @@ class FollowerLogAudit:
         }
 
     async def run(self) -> None:
-        """Check every database once without repairs, and then audit until cancelled."""
+        """Check every database's follower logs once without repairs. Then check and repair them until cancelled."""
         await self.scan_all_databases()
         while True:
             await asyncio.sleep(
@@ -139,7 +139,7 @@ class FollowerLogAudit:
                     pass
 
     async def scan_all_databases(self) -> None:
-        """Check every database once, without pauses or repairs, and then set `first_scan_done`."""
+        """Check every database's follower logs once, without pauses or repairs, and then set `first_scan_done`."""
         after, silent = "", set[str]()
 
         async def ask(follower: str, message: m.CheckLogs) -> object:

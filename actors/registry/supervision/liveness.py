@@ -96,12 +96,12 @@ class FailureDetector:
             await _cancel_tasks((recovery, failure))
 
     def backoff_factor(self, actor: str) -> int:
-        """Return the factor by which recent replacements lengthen an actor's time limits."""
+        """Return the multiplier of the timeouts after which an actor counts as failed. Recent replacements raise it."""
         factor, replaced_at = self._last_replacement_by_actor.get(actor, (1, 0.0))
         return factor if boottime() - replaced_at < _BACKOFF_RESET_SECONDS else 1
 
     def record_replacement(self, actor: str) -> None:
-        """Record that an actor was replaced, and double its time limits, because it may only have been slow."""
+        """Record that an actor was replaced, and double its failure timeouts, because it may only have been slow."""
         self._last_replacement_by_actor = {
             name: one
             for name, one in self._last_replacement_by_actor.items()

@@ -30,7 +30,7 @@ InspectDatabaseLog = Callable[[str, Member], Awaitable[object]]
 InspectMemberLog = Callable[[Member], Awaitable[object]]
 """Returns the state of a member's log, or raises an `Error`."""
 LockDatabaseEntry = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
-"""Locks a database and yields its current entry. See `Databases.lock_entry`."""
+"""Locks a database and yields its current entry. See `DatabaseEntryStore.lock_entry`."""
 Bootstrap = Callable[[DatabaseEntry], Awaitable[None]]
 """Creates a database's log on its members. Safe to repeat."""
 StartActor = Callable[[str, bool], Awaitable[None]]
