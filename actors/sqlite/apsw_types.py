@@ -42,7 +42,10 @@ class Cursor(Protocol):
 
 
 class Connection(Protocol):
-    """A connection. `system_errno` is the operating system's code for the last I/O error."""
+    """The parts of `apsw.Connection` that raylite uses.
+
+    `system_errno` is the operating system's code for the last I/O error.
+    """
 
     in_transaction: bool
     system_errno: int
@@ -55,7 +58,7 @@ class Connection(Protocol):
     def execute(
         self, statements: str, bindings: Sequence[Value] | None = None, *, can_cache: bool = True
     ) -> Cursor:
-        """`Cursor.execute` on a new cursor."""
+        """Run SQL on a new cursor, and return that cursor."""
         ...
 
     def read(self, schema: str, which: int, offset: int, amount: int) -> tuple[bool, bytes]:

@@ -25,11 +25,11 @@ class PragmaUse(enum.Enum):
     """How a PRAGMA may be used.
 
     Attributes:
-        READ: It only reads, with or without an argument.
-        SHOW: It is allowed only without an argument.
-        SETTING: It sets a value, which lasts until the query ends.
-        STORE: It reads or writes a field of the database header.
-        EFFECT: It changes the database, although SQLite reports it as read-only.
+        READ_ONLY: It only reads, with or without an argument.
+        WITHOUT_ARGUMENT: It is allowed only without an argument.
+        QUERY_SETTING: It sets a value, which lasts until the query ends.
+        HEADER_FIELD: It reads or writes a field of the database header.
+        HIDDEN_WRITE: It changes the database, although SQLite reports it as read-only.
     """
 
     READ_ONLY = enum.auto()
@@ -85,7 +85,7 @@ RESET_SETTINGS_STATEMENTS: Final[tuple[str, ...]] = tuple(
     for name, use in ALLOWED_PRAGMAS.items()
     if use is PragmaUse.QUERY_SETTING
 )
-"""The statements that restore the default of every PRAGMA that is a `SETTING`."""
+"""The statements that restore the default of every connection setting that a client's PRAGMA may change."""
 
 SCHEMA_KEYWORDS: Final = ("CREATE", "ALTER", "DROP")
 """The first keywords of the statements that change the schema."""
@@ -178,10 +178,10 @@ class Authorizer:
         is_bypassed: Whether every action is allowed, because raylite's own SQL is being compiled.
         allows_savepoints: Whether a client may use savepoints, as it may in an interactive transaction.
         allows_vacuum: Whether a VACUUM is running, which attaches a nameless file of its own.
-        applies_d1_rules: Whether D1's rules apply in addition.
+        applies_d1_rules: Whether Cloudflare D1's restrictions apply in addition.
         was_called: Whether SQLite has compiled anything since this flag was cleared.
-        saw_pragma_setting, saw_schema_change, saw_writing_pragma: Whether that included a `SETTING` with a value, a
-            schema statement or an `EFFECT`.
+        saw_pragma_setting, saw_schema_change, saw_writing_pragma: Whether that included a PRAGMA that changes a
+            setting, a schema statement, or a PRAGMA that writes although SQLite reports it as read-only.
         foreign_keys_pragma_value: The value of the last `PRAGMA foreign_keys` that was compiled.
         last_refusal_error: The reason why the last rejected action was rejected.
     """

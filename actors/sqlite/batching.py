@@ -39,7 +39,7 @@ class ResultBatchSink(Protocol):
         """
 
     def add(self, rows: list[Row], *, is_last: bool) -> None:
-        """Store the next batch."""
+        """Store the next batch of result rows for the client to fetch."""
 
     def raise_if_closed(self) -> None:
         """Raise if the rows are no longer wanted."""
@@ -68,9 +68,9 @@ class ResultBatcher:
     def yield_first_batch(
         self, statement: Statement, rows: Iterator[Row], run: StatementRun
     ) -> Iterator[Row]:
-        """Yield the rows of the first batch, then run the statement to its end.
+        """Yield the rows of a read's first batch, then pass its remaining rows to the sink in further batches.
 
-        See `QueryTracer.first_batch_filter`.
+        The engine installs this as `QueryTracer.first_batch_filter`.
         """
         counted = self._tracer.result_limits
         max_rows, max_bytes = counted.batch_limits(statement.batch_bytes)

@@ -35,7 +35,10 @@ class CommitNotifier:
 
     @property
     def has_undelivered_commit(self) -> bool:
-        """Whether a commit never reached `on_commit`, so that no further query may run. Valid only between queries."""
+        """Whether SQLite made a commit that the `on_commit` callback has not handled successfully.
+
+        No further query may run in that case. The value is valid only between queries.
+        """
         return self.is_delivery_incomplete or self._deferred_commit_frame_count is not None
 
     def on_commit_start(self) -> bool:
@@ -72,7 +75,7 @@ class CommitNotifier:
         return True
 
     def deliver_deferred_commit(self, done: Sequence[ExecutionResult]) -> None:
-        """Pass the deferred commit, if there is one, to `on_commit` together with the results of its queries."""
+        """Call `on_commit` for a commit that was held back until its queries' results were known, if there is one."""
         frames, self._deferred_commit_frame_count, self.defers_delivery = (
             self._deferred_commit_frame_count,
             None,

@@ -30,7 +30,7 @@ class D1Limits:
         self.last_query_dialect = Dialect.RAYLITE
 
     def enforce(self, dialect: Dialect) -> AbstractContextManager[None]:
-        """Return a context manager in which the limits and authorizer rules of `dialect`, raylite or D1, apply."""
+        """Return a context manager that applies the limits and SQL rules of `dialect`: raylite or Cloudflare D1."""
         before, self.last_query_dialect = self.last_query_dialect, dialect
         return _NULL_CONTEXT if dialect is Dialect.RAYLITE else self._enforce_d1(before)
 
@@ -50,7 +50,10 @@ class D1Limits:
             self._apply_limits(self._default_limits)
 
     def set_suspended(self, *, is_suspended: bool) -> None:
-        """Suspend or restore D1's limits. A schema change needs them suspended, because it reloads the schema."""
+        """Suspend or restore Cloudflare D1's SQL limits.
+
+        A schema change needs them suspended, because it reloads the schema.
+        """
         self._apply_limits(self._default_limits if is_suspended else d1_rules.LIMITS)
 
     def _apply_limits(self, given: dict[int, int]) -> None:

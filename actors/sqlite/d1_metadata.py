@@ -7,7 +7,7 @@ from raylite.actors.sqlite.internal_sql import FREELIST_COUNT_SQL, PAGE_COUNT_SQ
 
 
 class D1Metadata:
-    """Computes the database size and the `changed_db` flag after each statement of a D1 query.
+    """Computes the database size and the `changed_db` flag that Cloudflare D1's API reports for each statement.
 
     The size excludes free pages. The database counts as changed if rows, the size or the last rowid changed.
     """
@@ -18,7 +18,7 @@ class D1Metadata:
         self._database_bytes = self._last_rowid = 0
 
     def start_query(self) -> None:
-        """Record the state before a query's first statement."""
+        """Record the database's size and last rowid before a query's first statement, to detect changes later."""
         self._database_bytes, self._last_rowid = self._read_used_bytes(), self._connection.last_insert_rowid()
 
     def measure_statement(self, changes: int, *, readonly: bool) -> tuple[int, bool]:

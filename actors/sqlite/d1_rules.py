@@ -24,7 +24,7 @@ LIMITS: Final[dict[int, int]] = {
     apsw.SQLITE_LIMIT_FUNCTION_ARG: 127,
     apsw.SQLITE_LIMIT_TRIGGER_DEPTH: 10,
 }
-"""D1's value for each SQLITE_LIMIT_* constant. The lengths of SQL and of LIKE patterns are in bytes."""
+"""Cloudflare D1's value for each SQLITE_LIMIT_* constant. The lengths of SQL and of LIKE patterns are in bytes."""
 
 _NO_ARGUMENT: Final = re.compile(r"(?!)")
 _ANY_ARGUMENT: Final = re.compile(r".*", re.DOTALL)
@@ -82,12 +82,15 @@ _VECTOR_FUNCTIONS: Final = frozenset(
         "raylite_vector_metric", "vec1_cos_distance", "vec1_from_json", "vec1_l2_distance", "vec1_to_json",
     }
 )  # fmt: skip
-"""The vector functions, which are allowed although D1 lacks them. The triggers of a vector index call some."""
+"""The vector functions, which are allowed although Cloudflare D1 lacks them.
+
+The triggers of a vector index call some.
+"""
 _RESERVED_NAME_PREFIX: Final = "_cf_"
 
 
 def allows_function(name: str) -> bool:
-    """Return whether D1's dialect may call this function."""
+    """Return whether SQL in the Cloudflare D1 dialect may call this function."""
     return (
         name.lower() in _ALLOWED_FUNCTIONS
         or name in _ALTER_TABLE_FUNCTIONS
@@ -96,7 +99,7 @@ def allows_function(name: str) -> bool:
 
 
 def allows_pragma(name: str, argument: str | None) -> bool:
-    """Return whether D1's dialect allows this PRAGMA with this argument. `name` must be in lower case."""
+    """Return whether Cloudflare D1 allows this PRAGMA with this argument. `name` must be in lower case."""
     if name in _PRAGMAS_WITH_REQUIRED_ARGUMENT:
         return argument is not None
     shape = _PRAGMAS_WITH_OPTIONAL_ARGUMENT.get(name)
@@ -104,10 +107,10 @@ def allows_pragma(name: str, argument: str | None) -> bool:
 
 
 def allows_virtual_table_module(name: str) -> bool:
-    """Return whether D1's dialect may create a virtual table with this module."""
+    """Return whether SQL in the Cloudflare D1 dialect may create a virtual table with this module."""
     return name.lower() in _ALLOWED_MODULES
 
 
 def allows_object_name(name: str) -> bool:
-    """Return whether D1's dialect allows this name for a table, index, view or trigger."""
+    """Return whether Cloudflare D1 allows this name for a table, index, view or trigger."""
     return not name.lower().startswith(_RESERVED_NAME_PREFIX)

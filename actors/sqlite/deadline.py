@@ -26,8 +26,8 @@ class QueryDeadline:
         stop_error: Why the query was stopped, if it was.
         check_job_aborted: Set during an import or table load. It is polled, and raises to abort that job.
         check_cursor_closed: Set while a cursor is filled. It is polled, and raises once the cursor is closed.
-        wait_for_turn: Set in a host. The progress handler calls it, and it blocks while the query must wait for its
-            turn.
+        wait_for_turn: Set if several databases share the process. The progress handler calls it, and it blocks while
+            the query is paused so that another query can use SQLite's heap.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -60,7 +60,7 @@ class QueryDeadline:
         self.ends_at = max(self.ends_at, self._started_at + seconds)
 
     def check(self, now: float) -> None:
-        """Raise if the query must not start another statement."""
+        """Raise if the query has timed out, or was cancelled or interrupted. Called before each statement."""
         if self.stop_error is not None:
             raise self.stop_error
         if self._query_number in cancelled_queries:
@@ -69,7 +69,7 @@ class QueryDeadline:
             raise self._timeout_error()
 
     def should_stop(self, now: float) -> bool:
-        """Return whether the running statement must stop, and if so set `error`.
+        """Return whether the running statement must stop, and if so set `stop_error`.
 
         SQLite's progress handler calls this.
         """

@@ -101,7 +101,7 @@ _CHECKPOINT_ATTEMPTS: Final = 3
 _NULL_CONTEXT: Final = contextlib.nullcontext()
 
 ExtensionFactories = Sequence[Callable[["Engine"], EngineExtension]]
-"""The classes of an engine's extensions."""
+"""The factories, usually classes, that create an engine's extensions, such as the change feed recorder."""
 TransactionJob = Callable[[], None]
 """A function that writes through the engine's connection, inside a transaction that the engine has opened."""
 E = TypeVar("E", bound=EngineExtension)
@@ -110,8 +110,8 @@ E = TypeVar("E", bound=EngineExtension)
 class Engine:
     """Runs queries on one SQLite connection. It is used by one thread unless a member says otherwise.
 
-    Between calls, every commit has been delivered. Unless `in_transaction`, no transaction is open and all settings
-    have their defaults.
+    Between calls, every commit has been passed to the `on_commit` callback. Unless `in_transaction`, no transaction is
+    open and all settings have their defaults.
 
     Attributes:
         running_query: The query of a group commit that is running.
@@ -200,8 +200,8 @@ class Engine:
     ) -> Self:
         """Open the only writer of an existing database. Raise `Corrupt` unless it is a database in WAL mode.
 
-        `on_commit` is called once after each commit, outside SQLite. It receives the WAL's frame count and the outcomes
-        of the committed queries, or no outcomes for a script. A statement that changes nothing does not commit. If
+        `on_commit` is called once after each commit, outside SQLite. It receives the WAL's frame count and the results
+        of the committed queries, or no results for a script. A statement that changes nothing does not commit. If
         `on_commit` raises, `execute` raises too and the engine becomes unusable. `statements` is the size of the
         statement cache.
         """
@@ -228,7 +228,8 @@ class Engine:
     ) -> Self:
         """Open a read-only connection to the primary's file.
 
-        A query that would write is forwarded, or rejected if it has `only_reads`. All other errors are final.
+        A query that would write is forwarded to the write connection, or rejected if it has `only_reads`. All other
+        errors are final.
         """
         flags = apsw.SQLITE_OPEN_READONLY
         return cls(path, flags, None, config, extensions, reader=True, errors_are_final=True, on_primary=True)
@@ -246,7 +247,7 @@ class Engine:
     ) -> Self:
         """Open a read-only connection to a database file that never changes, without a WAL or locks.
 
-        A query that would write is forwarded. All other errors are final.
+        A query that would write returns `needs_writer`. All other errors are final: they are not retried elsewhere.
         """
         return cls(
             *immutable_uri_and_flags(path), None, config, extensions, reader=True, errors_are_final=True
@@ -268,8 +269,8 @@ class Engine:
             query: The query.
             seconds: Its timeout.
             refusal: The error to return if the query would write. Reads still run.
-            budget_seconds: See `QueryTracer.start_query`.
-            sink: See `ResultBatcher`.
+            budget_seconds: The time after which a read stops, so that it can restart on another connection.
+            sink: Receives the rows after the first batch of a large result.
         """
         if self._commit_notifier.has_undelivered_commit:
             return ExecutionResult([], False, self.undelivered_commit_error())
@@ -384,7 +385,10 @@ class Engine:
         )
 
     def record_query_plan(self, query: Query) -> None:
-        """Record that the query ran successfully, so that `is_point_query` can recognize it later."""
+        """Record that the query ran successfully, so that repeated SQL is checked for touching a fixed number of rows.
+
+        `is_point_query` reports the result of that check.
+        """
         if self._is_plain_single_statement(query):
             self._point_statements.record_successful_run(query.statements[0])
 
@@ -460,7 +464,9 @@ class Engine:
         *,
         keeps_results: bool = False,
     ) -> ExecutionResult:
-        """Run a job in one write transaction. If the job raises, the database is unchanged and the error is returned.
+        """Call the function `job`, such as an import, inside one write transaction.
+
+        If the job raises, the database is unchanged and the error is returned.
 
         The result's `wrote` tells whether the transaction changed the database.
 
@@ -499,7 +505,7 @@ class Engine:
             self._run_sql(sql)
 
     def extension_hooks_for_statement(self, sql: str) -> AbstractContextManager[None]:
-        """Return a context manager that runs the extensions' `around_statement` hooks for `sql`.
+        """Return a context manager that lets extensions, such as the change feed, act before and after `sql` runs.
 
         A job must run its own schema changes inside it.
         """
@@ -532,7 +538,7 @@ class Engine:
     def replace_database(
         self, source: apsw.Connection, on_progress: Callable[[int], None] = lambda pages: None
     ) -> None:
-        """Replace the content of the database with that of `source`, in one commit that is delivered on return.
+        """Replace the content of the database with that of `source`, in one commit that is passed to `on_commit`.
 
         `on_progress` receives the number of pages copied so far, and may raise to abort. After an `Error`, such as
         `StorageFull`, the database is unchanged.
@@ -565,7 +571,7 @@ class Engine:
         return self._change_counters
 
     def set_change_counters(self, counters: tuple[int, int, int]) -> None:
-        """Make a `open_primary_reader` report the writer's `last_insert_rowid()`, `changes()` and `total_changes()`.
+        """Make this reader report the writer's `last_insert_rowid()`, `changes()` and `total_changes()`.
 
         The session's own values in a query's `recalls` take precedence.
         """
@@ -577,7 +583,7 @@ class Engine:
             self._size.invalidate()
 
     def publish_change_counters(self) -> None:
-        """Save the last rowid and the change counts after a client's write, for other threads to read in `counters`."""
+        """Save the last rowid and the change counts after a client's write, for other threads to read."""
         # As in SQLite and D1, the rowid of an insert that failed later still counts.
         row_id = (
             self.connection.last_insert_rowid()
@@ -596,7 +602,7 @@ class Engine:
     def query_times_out_at(self) -> float:
         """The `boottime` at which the running query times out. Any thread may read this.
 
-        It is infinite between queries, and while a commit is being delivered, which can wait for the followers.
+        It is infinite between queries, and while `on_commit` handles a commit, which can wait for the followers.
         """
         return math.inf if self._commit_notifier.is_delivery_incomplete else self.tracer.deadline.ends_at
 
@@ -627,7 +633,10 @@ class Engine:
 
     @property
     def commit_notifier(self) -> CommitNotifier:
-        """The object that counts this connection's started and delivered commits. Any thread may read this."""
+        """The object that counts this connection's commits, and passes each to `on_commit`.
+
+        Any thread may read this.
+        """
         return self._commit_notifier
 
     @property
@@ -690,7 +699,7 @@ class Engine:
         self.internal_sql.execute(COMMIT_SQL)
 
     def _prepare_extensions_for_write(self) -> bool:
-        """Call each extension's `before_write`, and return whether any of them has `records_writes` set."""
+        """Tell each extension that a write may follow, and return whether any of them needs hooks around it."""
         is_recorded = False
         for extension in self._extensions:
             extension.before_write()
@@ -854,8 +863,8 @@ class Engine:
     def _run_with_write_hooks(self, query: Query) -> None:
         """Run a query's statements.
 
-        If an extension has `records_writes` set, they run in a transaction, between its `before_write` and
-        `after_write`.
+        If an extension records writes, as the change feed does, the statements run in a transaction, between that
+        extension's `before_write` and `after_write` hooks.
         """
         for extension in self._extensions:
             if extension.records_writes and self._prepare_extensions_for_write():
@@ -898,7 +907,10 @@ class Engine:
                 self._run_with_custom_decoding(statement, decode_with_replacement)
 
     def _run_and_append_table_rows(self, statement: Statement) -> None:
-        """Run a SELECT, and append all rows of the statement's tables to its result. See `Statement.tables`."""
+        """Run a SELECT, then append to its result every row of each table that `statement.tables` names.
+
+        An empty row precedes the rows of each table.
+        """
 
         def sources() -> Iterator[Iterable[Row]]:
             yield selected
@@ -969,7 +981,7 @@ class Engine:
                 return
 
     def _run_uncached_statement(self, statement: Statement) -> None:
-        """Run a statement that is not in the tracer's cache."""
+        """Compile, check and run a statement that is not in the statement cache."""
         if self._is_reader:
             self._compile_and_run(statement)
         else:

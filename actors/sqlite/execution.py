@@ -1,4 +1,4 @@
-"""What an `Engine` returns or raises after it has run queries."""
+"""The result of running a query on SQLite, and the exception for a group commit that was rolled back."""
 
 from __future__ import annotations
 

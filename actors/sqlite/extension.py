@@ -1,4 +1,4 @@
-"""The hooks through which a feature takes part in the work of an `Engine`."""
+"""The hooks through which a feature, such as the change feed, observes the statements that an `Engine` runs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class EngineExtension:
         """Discard any cached state about the database, because it was just opened or replaced."""
 
     def before_write(self) -> None:
-        """Prepare for statements that may write, and bring `records_writes` up to date."""
+        """Prepare for statements that may write, and set `records_writes` to whether this extension must see them."""
 
     def on_transaction_start(self) -> None:
         """Handle the start of a client's transaction. Several of them can share one SQLite transaction."""
@@ -36,18 +36,23 @@ class EngineExtension:
         """Inspect a client's statement before it runs, if it changes the schema or names an internal object."""
 
     def should_wrap_statement(self, sql: str) -> bool:
-        """Return whether a statement must run inside `wrap_statement`. This is never asked for a cached statement."""
+        """Return whether the extension must act before and after this statement, through `wrap_statement`.
+
+        The engine never calls this for a cached statement.
+        """
         return False
 
     def should_wrap_script_statements(self, sql: str) -> bool:
-        """Return whether a script may contain a statement that needs `wrap_statement`.
+        """Return whether the extension may have to act before and after some statement of this SQL script.
 
         The engine then runs the script one statement at a time.
         """
         return False
 
     def wrap_statement(self, sql: str) -> AbstractContextManager[None]:
-        """Return a context manager to run around a statement that `should_wrap_statement` selected.
+        """Return a context manager in which the engine runs the statement, so the extension can act before and after.
+
+        It is used only if `should_wrap_statement` returned True.
 
         If it raises, the statement is rolled back.
         """

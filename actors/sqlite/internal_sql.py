@@ -46,8 +46,9 @@ _CACHEABLE_STATEMENTS: Final = frozenset(
 
 
 def make_cacheable(sql: str) -> str:
-    """Return the SQL with a secret comment that no user can send, so that `InternalSql.execute_with_params` may cache
-    it.
+    """Add a secret comment to raylite's own SQL, so that it is safe to keep in the statement cache.
+
+    A cached statement skips the authorizer, so no user must be able to send the same text.
     """
     return f"{sql} -- {_CACHE_KEY_SECRET}"
 
@@ -55,8 +56,8 @@ def make_cacheable(sql: str) -> str:
 class InternalSql:
     """Runs raylite's own statements on one connection, bypassing the authorizer. It raises APSW's errors.
 
-    Only SQL that contains the secret is cached. SQLite does not authorize a cached statement again, so a user could
-    otherwise bypass the authorizer by sending the same text.
+    Only SQL with the secret comment from `make_cacheable` is cached. SQLite does not authorize a cached statement
+    again, so a user could otherwise bypass the authorizer by sending the same text.
     """
 
     def __init__(self, connection: Connection, authorizer: Authorizer) -> None:

@@ -78,7 +78,7 @@ class ResultLimits:
         self._max_bytes = max(self._max_bytes, DEFAULT_CONFIG.result_bytes)
 
     def apply_d1_limits(self) -> None:
-        """Apply the HTTP API's limits to the current query."""
+        """Apply the result size limits of the Cloudflare D1-compatible HTTP API to the current query."""
         self._max_bytes, self._is_d1 = min(self._max_bytes, limits.D1_RESULT_BYTES), True
 
     def add_script_statement(self) -> None:

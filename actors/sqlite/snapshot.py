@@ -83,7 +83,10 @@ class Snapshot:
         _write_at_offset(target, _FORMAT_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_VERSIONS)
 
     def clone(self, target: Path) -> None:
-        """Copy the database to `target` byte for byte, and close the snapshot. Blocks, and raises as `copy` does."""
+        """Copy the database to `target` byte for byte, and close the snapshot. This blocks.
+
+        It raises the same errors as `copy`.
+        """
         assert self._first_page is not None, "a snapshot to be cloned is taken with page 1"
         self._copy_pages_and_close(target, lambda _: None)
         _write_at_offset(target, 0, self._first_page)
@@ -155,8 +158,8 @@ class OpenSnapshots:
     def close(self) -> None:
         """Close every snapshot, and block until running copies have stopped, which takes one SQLite backup step.
 
-        SQLite shares a file's locks and WAL index within a process. A snapshot that stayed open would break the next
-        run of the database.
+        SQLite shares a file's locks and WAL index within a process. A snapshot that stayed open would break the
+        database when this process opens it again.
         """
         for snapshot in self._snapshots:
             snapshot.close()

@@ -72,7 +72,7 @@ class StatementRun:
 def set_changed_database_flags(done: Iterable[StatementRun]) -> None:
     """Set `changed_database` on the writing statements of a transaction that changed the database.
 
-    Statements of D1 queries are skipped, because their flag is measured separately.
+    Statements in the Cloudflare D1 dialect are skipped, because their flag is measured separately.
     """
     for one in done:
         if one.database_bytes_after is None:

@@ -66,7 +66,7 @@ _TIME_FUNCTION_PATTERN: Final = re.compile(
 _PLACEHOLDER_STATEMENT_RUN: Final = StatementRun(
     CompiledStatement("", (), False, False, False, True, 0), 0.0, 0
 )
-"""A shared stand-in for each statement of a job, such as an import, that returns no result.
+"""A dummy `StatementRun` that is shared by all statements of an import or other job that return no result.
 
 Collecting metadata for each one would cost more than running it.
 """
@@ -152,7 +152,7 @@ class QueryTracer:
         budget_seconds: float = math.inf,
         recalls: tuple[int, int] | None = None,
     ) -> None:
-        """Start a query.
+        """Reset the per-query state, and start the deadline of a new query.
 
         Args:
             mode: The query's mode.
@@ -198,7 +198,9 @@ class QueryTracer:
         metadata.start_query()
 
     def start_job(self, seconds: float, poll: Callable[[], None] | None, *, keeps_results: bool) -> None:
-        """Start a job: many statements in one transaction, which by default are counted and return no results.
+        """Start tracking a job, such as an import, that runs many statements in one transaction.
+
+        By default its statements are only counted, and return no results.
 
         `seconds` is the timeout of the whole job. `poll` is called during long statements, and raises to abort it.
         """
@@ -332,7 +334,7 @@ class QueryTracer:
                 self.result_limits.restore_value_size_limit()
 
     def cache_last_statement(self) -> None:
-        """Cache the statement that just finished, so that `run_cached_statement` can run it."""
+        """Cache the metadata of the statement that just finished, so that the same SQL is not inspected again."""
         self._statement_cache.add(self._sql, self.finished_statements[-1].compiled_statement)
 
     def run_cached_statement(self, cursor: Cursor, statement: Statement) -> bool:

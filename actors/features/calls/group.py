@@ -31,7 +31,7 @@ class CallGroup(JobGroup):
     `OR ROLLBACK` or an interrupted write. The group then repeats the SQL of the earlier calls. Their functions need not
     run again if every statement has the same result as before.
 
-    Clocks decide only how many calls join a group. They have no influence on what is recorded or committed for a call.
+    Timing decides only how many calls join a group. It never affects what is recorded or committed for a call.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class CallGroup(JobGroup):
         self._call_context.process_pool.release(self.function_process)
 
     def take_unstarted_jobs(self) -> list[WriteJob]:
-        """Remove and return the unstarted jobs, last first, if the group has run too long.
+        """Remove and return the unstarted jobs, last first, if the group has run too long to start more calls.
 
         They must be able to time out in the writer's queue, with an error that says that they did not run.
         """
@@ -74,7 +74,7 @@ class CallGroup(JobGroup):
         return removed
 
     def run(self) -> None:
-        """Run as many calls as fit into `SLOW_QUERY_THRESHOLD_SECONDS`, and commit them."""
+        """Run the group's function calls for up to `SLOW_QUERY_THRESHOLD_SECONDS`, and commit them together."""
         job: WriteJob | None = self.jobs[0]
         evict_at, free_bytes = math.inf, limits.MAX_GROUP_COMMIT_RESULT_BYTES
         try:

@@ -66,7 +66,7 @@ class CallJob(WriteJob):
     def create_group(
         self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
     ) -> JobGroup | None:
-        """Return the group that runs the calls, or None if no process is free."""
+        """Return a group that runs the function calls in one transaction, or None if no child process is free."""
         process = self._job_factory.take_process(wake)
         return (
             None

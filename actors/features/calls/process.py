@@ -22,7 +22,7 @@ class ChildProcessHandle(Pipe, Protocol):
         ...
 
     def resident_bytes(self) -> int:
-        """Return the process's physical memory."""
+        """Return the process's resident memory in bytes."""
         ...
 
     def kill(self) -> int | None:

@@ -18,11 +18,14 @@ from raylite.policies import limits
 from raylite.policies.query import Answer, Failure, Mode, Statement
 
 QUICK_FUNCTION_SECONDS: Final = 0.005
-"""Run time below which a function is assumed to have used little memory, and not to have delayed other calls."""
+"""A user's function that ends within this time is assumed to have used little memory, and delayed no other call."""
 
 
 class Invoke(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A request to the child process to run a function within `seconds`. See `Call` and `Query` for the fields."""
+    """The primary's request that a child process run a user's pickled function, with a timeout of `seconds`.
+
+    The other fields are copied from the client's `Call`.
+    """
 
     database: str
     database_id: str
@@ -66,7 +69,7 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
         failure: The reason, traceback and advice of a `FunctionError`, or None if the function returned.
         is_out_of_memory: Whether the failure was a `MemoryError`.
         must_retire_process: Whether the process must not run another function, because this one left a thread behind.
-        starts_next_call: Whether the process starts the call that was offered to it.
+        starts_next_call: Whether the process starts the next call, which the primary sent in advance.
     """
 
     pickled_result: bytes

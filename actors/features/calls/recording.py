@@ -1,4 +1,4 @@
-"""Records the SQL of a function, so that its group can repeat it after SQLite has rolled back the transaction."""
+"""Records the SQL that a user's function runs, so that it can be replayed if SQLite rolls back the transaction."""
 
 from __future__ import annotations
 

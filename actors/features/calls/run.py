@@ -34,7 +34,7 @@ from raylite.policies.features.calls import Call, CallOutput
 from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta, error_to_failure
 
 CALL_TRANSACTION_ID: Final = b"calls"
-"""The id of the interactive transaction in which a group of calls runs."""
+"""The id of the interactive transaction that a group of `Database.call` functions shares."""
 _ALLOWED_QUERY_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY)
 _OUTPUT_TRUNCATED_NOTICE: Final = b"\n[raylite discarded the function's further output]\n"
 _TIME_LIMIT_ADVICE: Final = (
@@ -46,7 +46,7 @@ _MEMORY_LIMIT_ADVICE: Final = "Process less data in each call, or raise the `fun
 
 @dataclass(frozen=True, slots=True)
 class CallContext:
-    """The context in which a database's functions run: its name, its primary, its settings and its processes."""
+    """The database name, primary name, region, settings and process pool with which a primary runs users' functions."""
 
     database: str
     actor_name: str
@@ -56,7 +56,10 @@ class CallContext:
 
 
 class Evicted(Exception):
-    """A function was stopped, because other calls have waited too long for their shared commit."""
+    """A user's function was stopped, because earlier calls in the same transaction have waited too long to commit.
+
+    The function then runs again in a transaction of its own.
+    """
 
 
 class CallRun:
@@ -102,7 +105,7 @@ class CallRun:
         Args:
             deadline: When the call times out.
             evict_at: When to stop the function, roll back its savepoint and raise `Evicted`.
-            following: The next call of the group, which is offered to the process.
+            following: The next call of the group, which is sent to the process in advance.
         """
         self._started_at, self._evict_from_group_at = boottime(), evict_at
         self._times_out_at = min(deadline, self._started_at + self._context.config.transaction_seconds)
@@ -126,7 +129,7 @@ class CallRun:
         )
 
     def _serve_function_queries(self, following: Call | None) -> Finished:
-        """Start the function and serve its queries until it ends."""
+        """Start the user's function in the child process, and execute the queries that it sends until it ends."""
         call, channel = self.call, self._process.channel
         is_started, self._process.prestarted_call = self._process.prestarted_call is call, None
         offer = () if following is None else (self._build_invoke_message(following, following.seconds),)

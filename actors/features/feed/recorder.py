@@ -68,7 +68,10 @@ class ChangeRecorder(EngineExtension):
         self._has_sqlite_hooks = False
 
     def on_open(self) -> None:
-        """Make `before_write` read the feed's settings again, because they can change without a schema change."""
+        """Mark the cached change feed settings as stale, because the database was just opened or replaced.
+
+        The settings can change without a schema change. `before_write` reads them again.
+        """
         self.records_writes, self._schema_version = True, None
 
     def before_write(self) -> None:
@@ -109,7 +112,7 @@ class ChangeRecorder(EngineExtension):
 
     @contextlib.contextmanager
     def wrap_statement(self, sql: str) -> Generator[None]:
-        """Record how a schema statement changes the recorded tables."""
+        """Wrap a schema statement, and add its effect on the feed's tables to the change feed."""
         self._read_back_last_insert()
         before = self._feed_tables.table_names() if first_word(sql) == "ALTER" else None
         yield
@@ -196,7 +199,10 @@ class ChangeRecorder(EngineExtension):
         self._feed_settings, self._schema_version, self.records_writes = settings, schema_version, is_on
 
     def _on_row_change(self, update: apsw.PreUpdate) -> None:
-        """Buffer one row change. SQLite's preupdate hook cannot fail its statement, so `after_write` raises errors."""
+        """Buffer one row change for the change feed. This is SQLite's preupdate hook.
+
+        The hook cannot fail its statement, so any error is saved, and `after_write` raises it.
+        """
         recorded = self._recorded_tables.get(update.table_name)
         if recorded is None or self._preupdate_hook_error is not None or update.database_name != "main":
             return

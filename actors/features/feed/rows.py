@@ -37,7 +37,7 @@ class PreupdateRowCorrector:
             self._read_column_metadata()
 
     def correct_row(self, row: Row | None) -> Row | None:
-        """Return an old or new row from the hook as SQL would read it."""
+        """Return a row from SQLite's preupdate hook with the values that a SELECT would return for it."""
         if row is None or not self._real_affinity_column_indexes:
             return row
         values = list(row)
@@ -47,7 +47,7 @@ class PreupdateRowCorrector:
         return tuple(values)
 
     def may_lack_defaults(self, inserted: Row) -> bool:
-        """Return whether the NULLs at the end of an inserted row could stand for defaults."""
+        """Return whether the preupdate hook may have reported NULL in place of a column default of an inserted row."""
         return (
             inserted[-1] is None
             and bool(self._select_row_sql)

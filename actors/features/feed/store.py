@@ -81,7 +81,7 @@ class FeedStore:
         return connection.changes()
 
     def total_changes(self) -> int:
-        """Return SQLite's `total_changes()` without the feed's rows."""
+        """Return SQLite's `total_changes()`, not counting the writes to the change feed's own tables."""
         return self._connection.total_changes() - self._internal_change_count
 
     def read_settings(self) -> FeedSettings | None:
@@ -111,12 +111,12 @@ class FeedStore:
         settings: FeedSettings,
         trim_bytes: int = limits.FEED_EXTRA_TRIM_BYTES_PER_WRITE,
     ) -> None:
-        """Append rows, and trim what has expired. The rows of `transaction` are never trimmed.
+        """Append a transaction's changes to the feed, and delete older changes that exceed the retention limits.
 
         Args:
-            transaction: The id of the transaction.
-            parts: See `ChangeBuffer.parts`.
-            settings: The limits.
+            transaction: The id of the transaction. Its rows are never trimmed.
+            parts: The encoded changes, each with a flag that says whether its record continues in the next part.
+            settings: The retention limits.
             trim_bytes: How much more to trim than is appended. A small write must stay short after a long pause.
         """
         now_us = machine.wall_us()
@@ -141,7 +141,9 @@ class FeedStore:
                 )
 
     def _trim_oldest_rows(self, transaction: bytes, furthest: int, excess: int, expired_us: float) -> None:
-        """Delete the oldest rows of the feed that start before the position `excess` or have expired.
+        """Delete the oldest rows of the change feed that exceed its size limit or its age limit.
+
+        Rows that start before the feed position `excess` exceed the size limit.
 
         No row after the position `furthest` is trimmed.
         """

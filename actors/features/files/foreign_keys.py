@@ -31,7 +31,10 @@ _FOREIGN_KEY_REFERENCES_SQL: Final = """
 
 
 class ImportForeignKeyChecker:
-    """Enforces foreign keys while a SQL file is imported. They are on at first. `run` executes one statement."""
+    """Enforces foreign keys while a SQL file is imported. They are on until the file switches them off.
+
+    The constructor's `run` argument executes one statement.
+    """
 
     def __init__(self, connection: Connection, internal: InternalSql, run: Callable[[str], None]) -> None:
         self._connection, self._internal_sql, self._run_statement = connection, internal, run
@@ -109,7 +112,10 @@ class ImportForeignKeyChecker:
             self._changed_tables.add((second or "").lower())
 
     def after_compile(self, cursor: apsw.Cursor) -> None:
-        """Switch foreign keys off for the statement that is about to run, if the later check can replace them."""
+        """Switch foreign keys off for the statement that is about to run, if a later check of the rows suffices.
+
+        That check is `PRAGMA foreign_key_check` on the affected tables, before the commit.
+        """
         self._is_statement_compiled = True
         if not self._is_enforcing or self._is_off_for_statement:
             return
@@ -141,8 +147,8 @@ class ImportForeignKeyChecker:
     def _is_table_rebuild(self) -> bool:
         """Return whether the statement drops a parent table, in a file that has switched foreign keys off before.
 
-        Drizzle switches them on again after the first of several rebuilds, and the later ones would delete their child
-        rows. A drop that is no rebuild leaves orphans, and fails the check.
+        The Drizzle ORM switches them on again after the first of several rebuilds, and the later ones would delete
+        their child rows. A drop that is no rebuild leaves orphans, and fails the check.
         """
         if self._dropped_table is None or not self._was_switched_off:
             return False

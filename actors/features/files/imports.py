@@ -253,7 +253,7 @@ class PrimaryTransferHandler:
         )
 
     def has_open_transfers(self) -> bool:
-        """Return whether a client holds an import or export."""
+        """Return whether any import or export is open."""
         return self._exports.has_open_exports() or self._imports.has_open_imports()
 
     async def stop(self) -> None:
@@ -267,7 +267,10 @@ class PrimaryTransferHandler:
 
 
 class _SnapshotJob(InternalWriteJob):
-    """A writer job that opens a snapshot between two writes, and registers it with `cleanup` to be closed."""
+    """A job in the write queue that opens a snapshot of the database between two writes.
+
+    The exit stack `cleanup` closes the snapshot.
+    """
 
     snapshot: BookmarkedSnapshot
 

@@ -36,7 +36,8 @@ def apply_uploaded_file(
 ) -> ExecutionResult:
     """Apply an uploaded file to the database within `seconds`. After an error, the database is unchanged.
 
-    A SQLite file replaces an empty database page by page. SQL and rows run as a job of the engine.
+    A SQLite file replaces an empty database page by page. A SQL file or a file of table rows is applied in one write
+    transaction.
     """
     if engine.has_undelivered_commit:
         return ExecutionResult([], False, engine.undelivered_commit_error())

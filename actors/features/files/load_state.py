@@ -14,7 +14,7 @@ from raylite.policies.query import Rows
 class FileLoadState:
     """An uploaded file to apply to a database, with the progress and the results of applying it.
 
-    The database's thread writes those, and any thread may read them.
+    The database's thread writes the progress and the results, and any thread may read them.
 
     Attributes:
         check: Polled while the file is applied. It raises to abort the load.

@@ -33,7 +33,10 @@ T = TypeVar("T")
 
 _MAX_ROWS_PER_INSERT: Final = 100
 _MAX_VALUES_PER_INSERT: Final = 2000
-"""The most rows and values in one INSERT. Longer statements are no faster, and do not fit in APSW's statement cache."""
+"""The maximum number of values in one multi-row INSERT.
+
+Longer statements are no faster, and do not fit in APSW's statement cache.
+"""
 _TABLE_DEFINITION_SQL: Final = (
     "SELECT sql FROM sqlite_schema WHERE type IN ('table', 'view') AND name = ? COLLATE NOCASE"
 )
@@ -52,7 +55,10 @@ class TableLoader:
         self._engine, self._connection, self._cursor = engine, engine.connection, engine.untraced_cursor
 
     def run(self, load: FileLoadState) -> None:
-        """Insert the file's rows, and create the table if it is missing. Call this within a job of the engine."""
+        """Insert the file's rows, and create the table if it is missing. A write transaction must be open.
+
+        Call this from a function that `Engine.execute_job` runs.
+        """
         target, chunks_end = _read_file_trailer(load.path)
         check_not_vector_table(target.table)
         chunks = _read_chunks(load.path, chunks_end)

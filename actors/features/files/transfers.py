@@ -104,7 +104,7 @@ class OpenTransfers(Generic[T]):
         return transfer
 
     def has_open_transfers(self) -> bool:
-        """Return whether a client holds a transfer."""
+        """Return whether any import or export is open."""
         return bool(self._transfers_by_id)
 
     def __contains__(self, key: str) -> bool:
@@ -196,7 +196,10 @@ class FileExport:
 
 
 class ExportRequestHandler:
-    """Serves the export requests of one actor. `take` returns the snapshot to export, or raises as a query would."""
+    """Serves the requests with which clients download a copy of the database from one primary or replica.
+
+    `take` returns the snapshot to export, or raises as a query would.
+    """
 
     def __init__(
         self, owner: str, spool: Spool, take: Callable[[OpenExport], Awaitable[BookmarkedSnapshot]]

@@ -45,7 +45,10 @@ class LiveQueryCpuBudget:
         await ended.wait()
 
     def _advance_virtual_time(self) -> None:
-        """Advance the virtual clock by the CPU time that each paused query has been allotted since the last call."""
+        """Credit each paused live query with its share of the CPU time since the last call.
+
+        The shares are equal, so one counter, the virtual time, holds the credit of all of them.
+        """
         now = boottime()
         if self.pause_heap:
             self._virtual_time_seconds += (

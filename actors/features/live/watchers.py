@@ -53,7 +53,7 @@ _QUERY_NUMBER_BYTES: Final = 6
 NEXT_POLL_GRACE_SECONDS: Final = 2.0
 """How long a live query is kept after its last long poll, in case a client polls again. Then it is cancelled."""
 SLOW_LIVE_QUERY_SECONDS: Final = 1.0
-"""Run time after which a live query counts as slow, and must free its slot among the fast queries."""
+"""Run time after which a live query counts as slow, and moves to the separate concurrency limit for slow queries."""
 
 
 @dataclass(slots=True, eq=False)
@@ -122,7 +122,8 @@ class _LiveQuerySemaphores:
 class LongPollServer:
     """Serves the long polls of one primary or replica, which creates this object when the first poll arrives.
 
-    Each group counts as work in `idleness`, so a database with a waiting client is neither hibernated nor evicted.
+    A long poll waits for a live query's result or a change feed to change. Waiting polls count as activity for the idle
+    timer `idleness`, so their database is neither hibernated nor evicted.
     """
 
     def __init__(
@@ -149,7 +150,7 @@ class LongPollServer:
         return self._waiting_poll_count
 
     def submit(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
-        """Start a poll and return its future response. Raises if the actor cannot serve it."""
+        """Accept a client's long poll, and return an awaitable for the response. Raise if it cannot be served here."""
         position, history = self._get_committed_position()
         for encoded in filter(None, (watch.after, query.bookmark)):
             history.check_same_database(bookmark := Bookmark.parse(encoded))
@@ -225,7 +226,7 @@ class LongPollServer:
         return replace(answer, results=[] if is_known else answer.results, seen=max(position, query.bookmark))
 
     async def _serve_poll_group(self, group: _SameQueryPolls) -> None:
-        """Rerun a poll group's live query after each commit, until `_remove_poll_group` cancels this task."""
+        """Rerun a live query after each commit, and respond to the polls that wait for it, until cancelled."""
         while True:
             await _wait_for_poll(group)
             try:
@@ -360,7 +361,8 @@ class LongPollServer:
     def _on_poll_timeout(self, group: _SameQueryPolls, waiter: _LongPoll) -> None:
         """Respond without results to a poll that has timed out.
 
-        If the response's bookmark is after its `seen`, the client knows that the query has yet to run again.
+        The response has the current bookmark and, in `seen`, the last position at which the result was checked. If the
+        bookmark is later, the client knows that the query has yet to run again.
         """
         try:
             self._respond(

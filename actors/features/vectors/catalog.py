@@ -48,7 +48,7 @@ _TABLE_EXISTS_SQL: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND
 class IndexBuild(msgspec.Struct, frozen=True):
     """One version of a column's vector index. A column has two versions while the newer one is being built.
 
-    The names of the table and the column come from the build's anchor, an empty SQLite index on the column. They
+    The names of the table and the column come from an empty SQLite index on the column, called the anchor. They
     therefore follow a rename, and are empty once the table has been dropped.
 
     Attributes:
@@ -105,7 +105,7 @@ def _index_build_from_row(row: Row) -> IndexBuild:
 def index_request_from_build(
     connection: Connection, build: IndexBuild, *, with_model: bool = True
 ) -> VectorIndexRequest:
-    """Return an `VectorIndexRequest` that would create the same vector index as `build`."""
+    """Return a `VectorIndexRequest` that would create the same vector index as `build`."""
     models = (
         connection.execute(f"SELECT model FROM {MODELS_TABLE} WHERE id = ?", (build.id,))
         if with_model

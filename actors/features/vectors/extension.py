@@ -24,7 +24,7 @@ _ALTER_OR_TRIGGER_PATTERN: Final = re.compile("ALTER|TRIGGER", re.IGNORECASE)
 
 
 class VectorExtension(EngineExtension):
-    """The vector functions and the vector indexer of a write connection.
+    """Adds vector search to the write connection: registers its SQL functions, and keeps the vector indexes up to date.
 
     Attributes:
         has_indexing_work: Whether the indexer may have work. The event loop reads it between the writer's jobs.
@@ -70,7 +70,7 @@ class VectorExtension(EngineExtension):
             self._may_have_indexes = self.has_indexing_work = True
 
     def should_wrap_statement(self, sql: str) -> bool:
-        """Return whether the statement can make the triggers of an index outdated."""
+        """Return whether the statement is a schema change after which a vector index's triggers may need recreating."""
         return self._may_have_indexes and (first_word(sql) == "ALTER" or changes_triggers(sql))
 
     def should_wrap_script_statements(self, sql: str) -> bool:

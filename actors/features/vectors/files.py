@@ -80,8 +80,6 @@ def check_schema_avoids_vec1(connection: Connection) -> None:
     """Raise `ParameterError` if an untrusted file's schema has a vec1 table, or refers to a vector index's objects.
 
     Call `replace_indexes_with_rebuild_requests` first.
-
-    Call `replace_indexes_with_rebuild_requests` first.
     """
     for name, sql in connection.execute(_SCHEMA_DEFINITIONS_SQL):
         label, text = (one.decode(errors="replace") if isinstance(one, bytes) else "" for one in (name, sql))
@@ -103,7 +101,7 @@ def check_schema_avoids_vec1(connection: Connection) -> None:
 
 
 def _virtual_table_module(sql: str) -> str:
-    """Return the module of a CREATE VIRTUAL TABLE statement, or ""."""
+    """Return the module name after USING in a CREATE VIRTUAL TABLE statement, or "" if there is none."""
     found = list(tokens(sql))
     words = [one.text.upper() for one in found]
     if words[1:2] != ["VIRTUAL"] or "USING" not in words[:-1]:

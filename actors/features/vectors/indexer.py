@@ -134,7 +134,10 @@ class VectorIndexer:
         return None
 
     def _renew_outdated_triggers(self, build: IndexBuild, builds: list[IndexBuild]) -> None:
-        """Renew triggers that release 0.2.0 left outdated. If they can have missed rows, build the index again."""
+        """Recreate a vector index's triggers, which raylite 0.2.0 did not update after schema changes.
+
+        If the old triggers can have missed row changes, also build the index again.
+        """
         is_newest = not any(
             one.id > build.id and case_folded_column_key(one) == case_folded_column_key(build)
             for one in builds

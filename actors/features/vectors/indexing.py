@@ -16,7 +16,10 @@ from raylite.policies.errors import Error
 
 _RETRY_BACKOFF: Final = Backoff(0.05, 60.0)
 _MAX_ATTEMPTS: Final = 14
-"""Attempts at a failing index step, about three minutes in all. Endless retries would prevent hibernation."""
+"""How often a failing step of vector index maintenance is tried, which takes about three minutes in all.
+
+Endless retries would keep the database from hibernating.
+"""
 
 
 class IndexStepJob(InternalWriteJob):

@@ -29,7 +29,7 @@ _REFUSED_FUNCTION_ADVICE: Final = {
 _SCALAR_ARGUMENT_COUNTS: Final = {
     "vec1_cos_distance": 2, "vec1_l2_distance": 2, "vec1_to_json": 1, "vec1_to_json_f": 1, "vec1_to_json_i": 1,
 }  # fmt: skip
-"""The functions that a CHECK constraint can call, with their numbers of arguments."""
+"""The vec1 extension's scalar functions that a CHECK constraint can call, with their numbers of arguments."""
 _MODEL_HEADER: Final = struct.Struct(">6I")
 """The binary header of a trained vec1 model: version, flags, dimensions, codebooks, buckets and metric."""
 _MODEL_VERSION: Final = 4
@@ -113,7 +113,10 @@ def create_table_sql(name: str) -> str:
 
 
 def find_model_problem(model: bytes, metric: str, dimensions: int) -> str:
-    """Return why a model is unusable, or "". Only the kind of model that raylite trains is accepted."""
+    """Return why a trained vector index model is unsafe to pass to vec1, or "" if it is valid.
+
+    Only the kind of model that raylite trains is accepted.
+    """
     if len(model) < _MODEL_HEADER.size:
         return "the model is truncated"
     version, flags, elements, codebooks, buckets, distance = _MODEL_HEADER.unpack_from(model)
