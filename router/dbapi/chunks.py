@@ -31,7 +31,7 @@ def split_into_chunks(
 
     Args:
         sql: The statement.
-        rows: The parameters of each run.
+        rows: The parameters for each execution of the statement.
         is_waited_for: Returns whether a transaction is open. The rows of a slow iterator are then sent as they come,
             so that the transaction is not rolled back as idle.
     """

@@ -777,9 +777,9 @@ class Connection:
     def _end_transaction(self, end: Callable[[Transaction], object], since: object = None) -> None:
         """Commit or roll back the open transaction by calling `end` on it.
 
-        With `since`, the marker of a request, roll back only if no other thread has sent a later request in the
-        transaction. A failed commit ends the transaction too. After an `IntegrityError`, no statement runs before a
-        rollback, because in `sqlite3` the transaction would still be open.
+        If `since` identifies a request, roll back only if no other thread has sent a later request in the transaction.
+        A failed commit ends the transaction too. After an `IntegrityError`, no statement runs before a rollback,
+        because in `sqlite3` the transaction would still be open.
         """
         if end is not Transaction.rollback:
             with self._commit_lock:
@@ -813,7 +813,10 @@ class Connection:
         return transaction
 
     def catch_up(self) -> None:
-        """Internal: send the next query to the primary if the connection was opened with `"first-primary"`."""
+        """Internal: make the next query go to the primary, so that it sees the newest committed state.
+
+        This applies only to a connection that was opened with `consistency="first-primary"`.
+        """
         if self.is_current:
             self._handled_unknown_write_count = -1
 
@@ -864,7 +867,7 @@ class Connection:
         return build_client_side_result()
 
     def _run_pragma(self, sql: str) -> Rows | None:
-        """Run a PRAGMA that the connection handles itself. Return None for any other statement."""
+        """Run a PRAGMA that the client handles without asking the server. Return None for any other statement."""
         pragma = parse_if_pragma(sql)
         if pragma is None:
             return None

@@ -98,7 +98,7 @@ class RayliteDatabaseOperations(DatabaseOperations):
 
 
 class Introspection(DatabaseIntrospection):
-    """Describes the application's tables."""
+    """Django's schema introspection, which lists only the application's own tables."""
 
     def get_table_list(self, cursor: Any) -> list[Any]:
         """Return the tables, except those of SQLite, of vector indexes and of the change feed."""

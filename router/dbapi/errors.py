@@ -89,8 +89,8 @@ class OutcomeUnknown(OperationalError):
 def needs_new_connection(error: BaseException) -> bool:
     """Return whether an error requires a new connection.
 
-    That is so if the process has left the system, the database was deleted or recreated, or data that the connection
-    has seen was lost.
+    A new connection is needed if the process has disconnected from raylite, the database was deleted or recreated, or
+    data that the connection has seen was lost.
     """
     cause = error.__cause__
     left = isinstance(cause, own.NotAllowed) and cause.args == CLOSED_HANDLE_ERROR_ARGS

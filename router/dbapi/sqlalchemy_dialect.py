@@ -256,7 +256,7 @@ class AsyncRayliteDialect(RayliteDialect):
 
     @classmethod
     def get_pool_class(cls, url: URL) -> type[pool.Pool]:
-        """Return a pool that keeps connections, and waits for one without blocking the event loop."""
+        """Return a pool class that reuses connections, and waits for a free one without blocking the event loop."""
         return pool.AsyncAdaptedQueuePool
 
     def connect(self, *arguments: Any, **options: Any) -> Any:

@@ -16,7 +16,7 @@ from raylite.router.query.write import WritePermit
 
 
 class Asker(Protocol):
-    """The interface through which a handle runs its queries: on the primary, in a session, or in a transaction."""
+    """The interface through which a database handle runs queries: on the primary, in a session or in a transaction."""
 
     @property
     def router(self) -> Router:
@@ -61,7 +61,10 @@ class Asker(Protocol):
 async def select(
     asker: Asker, sql: str, params: tuple[Value, ...], seconds: float | None
 ) -> list[tuple[Any, ...]]:
-    """Run a SELECT that raylite itself issues, not the application, and return its rows. See `InternalSqlText`."""
+    """Run a SELECT that raylite itself issues, not the application, and return its rows.
+
+    See `InternalSqlText`.
+    """
     asked = await asker.run_query(
         Mode.RUN, (build_validated_statement(Mode.RUN, InternalSqlText(sql), params),), seconds
     )

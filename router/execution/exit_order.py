@@ -19,7 +19,10 @@ atexit.register(_exit_handlers.close)
 
 
 def register_exit_handler(handler: Callable[[], object]) -> None:
-    """Register an exit handler that runs after those the program added since `import raylite`, before Ray's."""
+    """Register an `atexit` handler that runs while the process is still connected to Ray.
+
+    It runs after the handlers that the program registered since `import raylite`, and before Ray's handler.
+    """
     _exit_handlers.callback(handler)
 
 

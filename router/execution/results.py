@@ -77,7 +77,7 @@ class Result(msgspec.Struct, frozen=True, dict=True):
 
     Iteration and indexing give each row as a `Record`, and `len` gives the number of rows. A result is always true,
     even if it has no rows. In a notebook, a result shows its first rows as a table. FastAPI, Ray Serve, Flask
-    and pydantic encode a result as a JSON object with its three attributes, as D1 does.
+    and pydantic encode a result as a JSON object with its three attributes, as Cloudflare D1 does.
 
     Example:
         ```python
@@ -91,7 +91,7 @@ class Result(msgspec.Struct, frozen=True, dict=True):
         results: The rows, each as a dict from column name to value. If several columns share a name, the dict holds
             the value of the last such column. `rows` has all columns.
         meta: Metadata about the statement's execution.
-        success: Always true, because a failed statement raises an exception. The field exists to match D1.
+        success: Always true, because a failed statement raises an exception. The field matches Cloudflare D1.
     """
 
     results: list[Row]

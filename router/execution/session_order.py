@@ -45,7 +45,7 @@ class SessionAsker:
     cancelled.
 
     Attributes:
-        state: What the session has seen. Its bookmark never moves back.
+        snapshot_state: What the session has seen. Its bookmark never moves back.
         doubts: The in-doubt writes by idempotency key. The primary resolves them before the next query runs.
         recalls: The session's values of `last_insert_rowid()` and `changes()`. See `Query`.
         abandoned: The reply to the latest query whose caller was cancelled. It shows whether that query took effect.
@@ -93,7 +93,7 @@ class SessionAsker:
     ) -> TimedAnswer | None:
         """Try to run a read on the calling thread, or return None.
 
-        Queries of the D1-compatible API come from remote users, so they never run on the calling thread.
+        Queries of the Cloudflare D1-compatible HTTP API come from remote users, so they never run on that thread.
         """
         if self._dialect is not Dialect.RAYLITE or self.doubts or not self._lock.try_acquire():
             return None
@@ -258,7 +258,7 @@ class SessionAsker:
 
 
 def session_of(asker: PrimaryAsker, state: SessionState) -> SessionAsker:
-    """Create a session with the same database and default timeout as `asker`."""
+    """Create a session with the same database and default timeout as the given query executor."""
     return SessionAsker(asker.router, asker.database_id, asker.seconds, state)
 
 

@@ -67,7 +67,7 @@ class TransactionExecutor:
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> TimedAnswer | None:
-        """Return None, which tells the caller to send the read through `ask`.
+        """Return None, which tells the caller to send the read through `run_query`.
 
         A transaction's reads must run on the primary's write connection.
         """
@@ -139,7 +139,7 @@ class TransactionExecutor:
             self.has_ended = True
 
     def raise_if_error_hides_commit(self, raised: BaseException | None) -> None:
-        """Correct an error that leaves a transaction's `with` block and wrongly claims that nothing was applied.
+        """Replace an error from a transaction's `with` block if the error wrongly says that no write was applied.
 
         Raise `PartlyApplied` if the transaction has committed writes, and `OutcomeUnknown` if it may have.
         """

@@ -112,10 +112,7 @@ class FunctionRunner:
             del invoke, finished  # they may be large, and the next call far off
 
     def run(self, invoke: Invoke) -> Finished:
-        """Run one function invocation, and return the `Finished` message with its result or exception.
-
-        Return the message that tells the primary how it ended.
-        """
+        """Run one function invocation, and return the `Finished` message with its result or exception."""
         asker = FunctionQueryExecutor(
             invoke.database, invoke.database_id, invoke.session_counters, self._config, self._query_primary
         )

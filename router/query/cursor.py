@@ -123,7 +123,7 @@ class BatchFetcher:
         self._start_close_task()
 
     async def _fetch(self, number: int) -> CursorBatch:
-        """Fetch a batch. A broken connection loses no rows, so the request is repeated for a while."""
+        """Fetch a batch of rows from the cursor. A broken connection loses no rows, so retry for a limited time."""
         loop, request = asyncio.get_running_loop(), FetchCursor(self._cursor_id, number)
         give_up_at = None
         while True:

@@ -36,7 +36,10 @@ class Route(msgspec.Struct, frozen=True):
     def from_candidates(
         cls, database_id: str, primary: str, copies: Sequence[Candidate], policy: RoutingPolicy, region: str
     ) -> Route:
-        """Build a route in the policy's order. Ignore actors that the policy invents, and always keep the primary."""
+        """Build a route whose actors are in the order in which the routing policy ranks them.
+
+        Ignore any actor from the policy that is not a candidate, and always include the primary.
+        """
         names = {one.actor for one in copies}
         nearest = [one.actor for one in policy.rank(region, copies) if one.actor in names]
         return cls(database_id, primary, nearest if primary in nearest else [*nearest, primary])
@@ -143,7 +146,7 @@ class RouteDirectory(Protocol):
         ...
 
     def request_on_demand_replica(self, name: str, route: Route) -> None:
-        """Request, in the background, the start of an on-demand replica in the region `route.on_demand`.
+        """Request, in the background, the start of an on-demand replica in `route.on_demand_replica_region`.
 
         Any thread may call this method.
         """

@@ -45,7 +45,7 @@ def try_read_on_calling_thread(
 ) -> Reply | None:
     """Try to run a read that is known to be fast on the calling thread, bypassing the event loop.
 
-    Return None if the query needs a `ReadRequest`. See `Router.try_read_on_calling_thread`.
+    Return None if the event loop must send the query. See `Router.try_read_on_calling_thread`.
     """
     route = destination.route_directory.cached_route(destination.name)
     if (

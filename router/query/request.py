@@ -188,7 +188,7 @@ class QueryRequest(abc.ABC):
 
     @abc.abstractmethod
     def _deadline_exceeded_error(self) -> Error:
-        """Return the error for a request that was still waiting when the deadline and the grace period had passed."""
+        """Return the error for a request that still had no response shortly after the query's deadline."""
 
     @abc.abstractmethod
     def _shutdown_error(self) -> Error:

@@ -91,7 +91,7 @@ async def split_into_name_ranges(pattern: str, parallelism: int) -> list[Databas
 def query_name_range(fan_out: FanOutQuery, names: DatabaseNameRange) -> Generator[EncodedResultChunk]:
     """Query the databases in a range of names, and yield their rows as chunks. The last chunk may have no rows.
 
-    A failure is recorded in the summary. It ends the range, unless `fan_out.skip_failed` is set.
+    A failure is recorded in the summary. It ends the range, unless `fan_out.skip_failed_databases` is set.
     """
     summary, pieces, size = FanOutSummary(), list[msgspec.Raw](), 0
     entries = matching_databases(fan_out.database_name_pattern, names.start_exclusive, names.end_inclusive)

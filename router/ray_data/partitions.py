@@ -123,7 +123,7 @@ def _newest_bookmark(database: Database) -> str:
 
 
 def _describe_columns(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column, ...]:
-    """Return the columns of the result, with their types and ranges."""
+    """Return the columns of a query's result, with their types and their minimum and maximum values."""
     names = [str(one) for one in source.prepare(f"{inner} LIMIT 0").bind(*params).raw(column_names=True)[0]]
     found: list[Column] = []
     for start in range(0, len(names), _COLUMNS_PER_STATEMENT):
@@ -193,7 +193,10 @@ def _partition_column(columns: Sequence[Column], name: str) -> Column:
 
 
 def partition_conditions(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]]]:
-    """Return at most `count` SQL conditions with their parameters. Each row meets exactly one of them."""
+    """Return the WHERE conditions, with their parameters, that split a result into at most `count` partitions.
+
+    Each row meets exactly one of the conditions.
+    """
     it, cuts = quote_identifier(column.name), _range_bounds(column, count)
     if not cuts:
         return [("", ())]

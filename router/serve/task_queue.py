@@ -383,7 +383,7 @@ class TaskQueue(TaskProcessorAdapter):
     def _record_attempt(
         self, task: dict[str, Any], status: str, result: str | None, seconds: float = 0.0, queue: str = ""
     ) -> None:
-        """Record the status of an attempt, unless another attempt has begun or succeeded.
+        """Store the status of one attempt to run a task, unless another attempt has begun or succeeded.
 
         With `queue`, also add a task to that queue that reports the outcome.
         """

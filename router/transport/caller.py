@@ -127,7 +127,7 @@ class ClientTransport:
     async def get_route(self, name: str) -> Route:
         """Return a database's route, and wake the database if it is hibernating.
 
-        Raise the same errors as `known` and `RouteCache.fetch`.
+        Raise the same errors as `cached_route` and `RouteCache.fetch`.
         """
         self.cached_route(name)
         return await self._route_cache.fetch(name)
@@ -141,7 +141,7 @@ class ClientTransport:
         self._routing_table.on_database_responded(name)
 
     def request_on_demand_replica(self, name: str, route: Route) -> None:
-        """Ask the registry, in the background, to start an on-demand replica in the region `route.on_demand`."""
+        """Ask the registry, in the background, to start the on-demand replica that the route calls for."""
         self._replica_start_requester.request(name, route)
 
     async def report_unresponsive_primary(self, name: str) -> None:

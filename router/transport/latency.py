@@ -62,7 +62,7 @@ class RoundTripSamples:
         self._on_change()
 
     def mark_slow(self, actor: str) -> None:
-        """Discard the actor's samples."""
+        """Discard the round-trip times that were recorded for an actor."""
         if self._samples_ms.pop(actor, None) is not None:
             self._on_change()
 

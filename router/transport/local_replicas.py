@@ -32,7 +32,7 @@ class _ReplicaLookup:
     """The cached result of looking for a database's replica on this node.
 
     Attributes:
-        miss_cached_until: The time until which a miss is trusted.
+        miss_cached_until: If no replica was found, the time until which the lookup is not repeated.
         last_actor_read_at: When a read was last sent to the actor.
     """
 

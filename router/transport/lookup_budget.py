@@ -19,8 +19,8 @@ _MAX_TRACKED_PROCESSES: Final = 1024
 class RegistryLookupBudget:
     """Limits a client's registry lookups, with a token bucket for each host or dedicated actor.
 
-    A lookup that helps is refunded. So a working host can have any number of its databases woken, and a failed host
-    causes few lookups, however many of its databases have waiting queries.
+    The token is refunded if the database responds after the lookup. So a working host can have any number of its
+    databases woken, and a failed host causes few lookups, however many of its databases have waiting queries.
     """
 
     def __init__(self) -> None:

@@ -53,7 +53,7 @@ class ReplicaStartRequester:
         self._is_closed = False
 
     def request(self, name: str, route: Route) -> None:
-        """Ask the registry, in the background, to start an on-demand replica in the region `route.on_demand`.
+        """Ask the registry, in the background, to start the on-demand replica that the route calls for.
 
         Any thread may call this.
         """

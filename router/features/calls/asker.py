@@ -50,7 +50,7 @@ class FunctionQueryExecutor(TransactionExecutor):
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> TimedAnswer:
-        """Run a query synchronously on the calling thread. Unlike in other `Asker` classes, it may be a write."""
+        """Run a query synchronously on the calling thread. In this class, the query may also be a write."""
         answer = self._send_to_primary(self, mode, statements, seconds)
         if isinstance(answer, Failure):
             raise error_from_failure(answer)

@@ -65,9 +65,7 @@ def collect_captured_objects(function: object) -> CapturedObjects | None:
 
 
 def are_same_captured_objects(one: CapturedObjects | None, other: CapturedObjects | None) -> bool:
-    """Return whether two results of `collect_captured_objects` hold identical objects, so that a cached pickle is still
-    valid.
-    """
+    """Return whether a function still captures the same objects as before, so that its cached pickle is valid."""
     return one is not None and other is not None and len(one) == len(other) and all(map(is_, one, other))
 
 

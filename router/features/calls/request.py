@@ -83,7 +83,7 @@ class FunctionCall:
             raise LimitExceeded(what, size, limits.CALL_BYTES, "bytes", "Pass less data, or `load` it first.")
 
     async def send(self, asker: Asker, seconds: float | None, permit: WritePermit | None = None) -> Reply:
-        """Run the call on the primary. See `Asker.run_query`."""
+        """Send the pickled function and arguments to the primary, which runs the function. See `Asker.run_query`."""
         assert isinstance(asker, PrimaryAsker | SessionAsker), "only databases and sessions have `call`"
         left, statements = (
             resolve_timeout_seconds(seconds, asker.seconds, asker.config),
@@ -172,7 +172,7 @@ def _pickle_or_raise(what: str, value: object, with_own_code: bool) -> bytes:
 
 
 def _load_exception(pickled: bytes) -> Exception | None:
-    """Return the function's exception, if this process can load it."""
+    """Unpickle the exception that the remote function raised, if this process can do so."""
     with contextlib.suppress(Exception):
         if pickled and isinstance(found := pickle.loads(pickled), Exception):
             return found

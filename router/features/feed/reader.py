@@ -248,12 +248,15 @@ def no_feed_error(asker: Asker) -> ParameterError:
 
 
 def table_definition_as_dict(table: FeedTable | None) -> ValuesByName | None:
-    """Return the definition of a change feed's table as a dict, or None for None."""
+    """Convert the definition of a table in the change feed to a dict. Return None if there is no definition."""
     return None if table is None else msgspec.structs.asdict(table)
 
 
 def _invalid_cursor_reason(cursor: FeedCursor, rows: Sequence[_FeedRow], oldest: int) -> str:
-    """Return the reason why a change feed cursor is no longer valid, judging by the page read at it, or ""."""
+    """Return the reason why a change feed cursor is invalid, or "" if it is valid.
+
+    `rows` are the feed's rows from the cursor's position on, and `oldest` is the oldest position that is kept.
+    """
     if cursor.position < oldest:
         return _TRIMMED_REASON
     if not rows or (rows[0].position, rows[0].transaction_id) != (cursor.position, cursor.transaction_id):

@@ -56,7 +56,7 @@ class _ChangeIteratorBase:
         return self._reader.served_by
 
     async def _fill_buffer_if_empty(self, seconds: float) -> None:
-        """Wait for unread changes, for at most `seconds` and until `close`."""
+        """If no change is buffered, read more from the feed. Wait at most `seconds`, or until `close` is called."""
         if not self._buffered_changes:
             await self._waiter.wait(partial(self._read_into_buffer, seconds))
 

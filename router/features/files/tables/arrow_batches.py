@@ -54,7 +54,7 @@ class ArrowSource:
     """Converts Arrow data or a pandas data frame to batches of SQLite values, for loading into a table.
 
     Attributes:
-        user_notes: What was changed or assumed, once for each column. Each note is its own key.
+        user_notes: Messages for the user about what was changed or assumed in each column, as the keys of a dict.
     """
 
     def __init__(self, target: TargetTable, options: ReadOptions) -> None:

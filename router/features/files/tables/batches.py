@@ -162,7 +162,7 @@ class RowEncoder:
             yield from self._encode_chunks(tuple(taken), values, absent)
 
     def declare_columns(self, kinds: Mapping[str, ValueKinds]) -> None:
-        """Register the source's columns, and add to the kinds of values that were seen in each."""
+        """Register the source's columns, and record which SQLite storage classes occur in each column."""
         if new := [name for name in kinds if name not in self.value_kinds_by_column]:
             check_column_names([*self.value_kinds_by_column, *new])
         for name, found in kinds.items():

@@ -63,7 +63,7 @@ class ColumnConverter:
     """Converts the source values of one column to the type of the target table's column.
 
     Attributes:
-        user_notes: The first note of each kind about a value that was changed, or that is stored with another type.
+        user_notes: Warnings about values that were changed or stored with another type, one for each kind of problem.
     """
 
     def __init__(self, name: str, wanted: TargetType) -> None:

@@ -254,10 +254,7 @@ class CellReader:
         return [cell or None for cell in cells[:width]] if "" in cells else cells[:width]
 
     def _find_quoted_cells(self, cells: Sequence[str], text: str) -> list[bool]:
-        """Return for each cell of a row whether it was quoted, which Python's CSV parser does not report.
-
-        Python's parser does not tell.
-        """
+        """Return for each cell of a row whether it was quoted, which Python's CSV parser does not report."""
         found, at = [], 0
         for cell in cells:
             while self._layout.has_space_after_delimiter and text.startswith(" ", at):

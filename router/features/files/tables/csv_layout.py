@@ -214,7 +214,10 @@ def _find_table_start(rows: Sequence[_SampleRow], options: ReadOptions, target: 
 
 
 def _count_comment_rows(rows: Sequence[_SampleRow]) -> int:
-    """Return the number of comments at the top. The last line that starts with # may be the header instead."""
+    """Return the number of comment rows at the top of a CSV file.
+
+    The last line that starts with # may be the header instead of a comment.
+    """
     marked = next((at for at, row in enumerate(rows) if not row.cells[0].startswith("#")), 0)
     if len(rows) < 2:
         return 0
@@ -254,10 +257,7 @@ def _sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
 
 
 def _header_position(rows: Sequence[_SampleRow]) -> int:
-    """Return the index of the header among the sample rows: 0, unless the first rows are clearly a title.
-
-    It is the first row, unless the rows above another are clearly a title.
-    """
+    """Return the index of the header among the sample rows: 0, unless the first rows are clearly a title."""
     body = rows[len(rows) // 2 :]
     [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)
     columns = set[int]().union(*[row.non_empty_columns for row in body if len(row.cells) == width])

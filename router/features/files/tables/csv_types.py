@@ -77,8 +77,8 @@ class ColumnProfile:
     """Collects statistics on the cells of one CSV column, from which its type and number format are inferred.
 
     Attributes:
-        possible_number_formats: The notations that fit every cell.
-        chosen_number_format: The notation that `choose_notations` settled on, or None for text.
+        possible_number_formats: The number formats that fit every cell.
+        chosen_number_format: The format that `choose_number_formats` chose, or None for text.
     """
 
     def __init__(self, name: str, wanted: TargetType | None, decimal: str | None) -> None:

@@ -1,7 +1,4 @@
-"""Writes the output file of a table export atomically: the file appears complete or not at all.
-
-It appears complete or not at all.
-"""
+"""Writes the output file of a table export atomically: the file appears complete or not at all."""
 
 from __future__ import annotations
 

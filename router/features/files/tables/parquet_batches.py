@@ -216,7 +216,8 @@ def _restore_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool) -> An
 def _correct_pre_1970_timestamps(micros: Any, rest: Any) -> Any:
     """Correct the timestamps before 1970 that older versions of Arrow wrote with a negative time of day.
 
-    They are read 2^64 nanoseconds too late. That gives them nanoseconds in years in which Arrow cannot have any.
+    Such timestamps are read 2^64 nanoseconds too late. They can be recognized because they have nanosecond digits
+    in years that Arrow's nanosecond timestamps cannot represent.
     """
     whole, fraction = divmod(1 << 64, 1000)
     is_far = compute.greater(compute.abs(micros), whole // 2)

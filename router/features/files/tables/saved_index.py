@@ -37,7 +37,7 @@ class SavedPandasIndex:
     `rows` is the source's length, or None if that is unknown or the source is only a part of the data frame.
 
     Attributes:
-        user_notes: What is done with the index.
+        user_notes: Messages that tell the user what the load does with the index.
     """
 
     def __init__(self, schema: pa.Schema, rows: int | None, target: TargetTable) -> None:

@@ -117,7 +117,7 @@ class TextFile:
                 self._on_progress(0)
 
     def _check_plausible_cp1252(self, line: int) -> None:
-        """Raise unless all of the file is plausible as Windows-1252."""
+        """Raise an error unless the whole file is plausible as text in the Windows-1252 encoding."""
         with self._open_bytes() as file:
             while block := file.read(_BLOCK_BYTES):
                 self._on_progress(0)
@@ -144,7 +144,10 @@ def check_empty_row_limit(name: str, empty: int, rows: int) -> None:
 
 
 def _encoding_hint(block: bytes) -> str:
-    """Suggest an encoding. A guess from a few words is often wrong, so raylite never acts on it."""
+    """Return advice for an error message that suggests the file's encoding.
+
+    A guess from a few words is often wrong, so raylite never acts on it.
+    """
     lines = [one for one in block.splitlines() if not one.isascii()]
     for line in lines:
         with contextlib.suppress(UnicodeDecodeError):

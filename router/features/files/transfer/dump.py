@@ -1,4 +1,4 @@
-"""Write a database as SQL that raylite and SQLite import, in the form of D1's export.
+"""Write a database as SQL that raylite and SQLite import, in the format of a Cloudflare D1 export.
 
 The order is: PRAGMAs, tables, unique indexes, rows, `sqlite_sequence`, virtual tables, then views, triggers and the
 other indexes. Tables and unique indexes precede all rows, because SQLite cannot insert a child row without them.

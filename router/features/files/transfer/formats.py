@@ -65,7 +65,7 @@ class DumpSelection(msgspec.Struct, frozen=True):
 
 
 def is_gzip_name(path: Path) -> bool:
-    """Return whether the name asks for gzip compression."""
+    """Return whether a file name has a gzip suffix."""
     return path.suffix.lower() in _GZIP_SUFFIXES
 
 
@@ -113,7 +113,10 @@ def detect_import_format(name: str, head: bytes, encoding: str) -> TransferForma
 
 
 def _guess_table_format(name: str, text: str) -> str | None:
-    """Guess the format of text that cannot be SQL. A misspelled keyword is left for SQLite to report."""
+    """Guess the table format, such as CSV or JSON, of a file that cannot be SQL.
+
+    A misspelled SQL keyword is left for SQLite to report.
+    """
     has_keyword = first_word(text) in _STATEMENT_KEYWORDS and not _CSV_HEADER_PATTERN.match(text)
     if has_keyword or is_empty_sql(text) or text.lstrip().startswith(("--", "/*")):
         return None

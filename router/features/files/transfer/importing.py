@@ -77,7 +77,7 @@ class Importer:
         )  # fmt: skip
 
     async def execute(self, path: Path) -> ImportCommitted:
-        """Import a file as `run` does, and keep the results of its statements."""
+        """Import a file in one transaction, and keep the results of its statements."""
         _, found = await self._prepare_and_import_file(path, pipes.display_name(path), keeps_results=True)
         return found
 

@@ -1,4 +1,8 @@
-"""Copy a user's SQLite database into a file whose pages the primary can adopt, and finish an exported file."""
+"""Prepares SQLite files for import and export.
+
+An import copies the user's database into a file whose pages the primary can use unchanged. An export removes the change
+feed from the exported file, and replaces its vector indexes with their definitions.
+"""
 
 from __future__ import annotations
 
