@@ -1,4 +1,4 @@
-"""Catch-up for peers that are behind the leader's window.
+"""Catch-up for followers and replicas that need log chunks which the leader no longer keeps in memory.
 
 The leader reads the missing chunks from an up-to-date follower and forwards them.
 """
@@ -21,8 +21,7 @@ from raylite.policies.quorum import Member
 
 
 class FetchChunks(msgspec.Struct, frozen=True):
-    """An effect: read the log chunks after position `after` from the follower `source_follower`, for the lagging
-    `peer`.
+    """An effect: read the log chunks after `after_position` from `source_follower`, for the lagging `peer`.
 
     Pass the reply to `Leader.on_fetch_reply`.
     """
@@ -44,7 +43,7 @@ class ForwardChunks(msgspec.Struct, frozen=True):
 
 
 class SendRebase(msgspec.Struct, frozen=True):
-    """An effect: tell a lagging follower to restart its log after the committed entry `base`.
+    """An effect: tell a lagging follower to restart its log after the committed entry `new_log_base`.
 
     The other followers have compacted the entries that it lacks.
     """
@@ -126,7 +125,10 @@ class PeerCatchUp:
         return [ForwardChunks(peer.id, number, reply.after, reply.chunks[:count], position, commit_position)]
 
     def send_rebase(self, peer: PeerProgress, base: LogBase, now: float) -> list[SendRebase]:
-        """Restart the peer's log after the committed entry `base`. Only cold storage has the earlier entries."""
+        """Tell a lagging follower to discard its log and continue after the committed entry `base`.
+
+        Only cold storage has the earlier entries.
+        """
         self._append_sender.last_message_number += 1
         peer.record_forwarded_chunks(self._append_sender.last_message_number, base.position, now)
         return [SendRebase(peer.id, self._append_sender.last_message_number, base)]

@@ -224,7 +224,10 @@ def parse_chunk_metadata(previous: Bookmark, encoded: bytes | memoryview) -> Chu
 
 
 def parse_chunks_metadata(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Chunk]:
-    """Return the metadata of the consecutive encoded chunks that follow `previous`. See `parse_chunk_metadata`."""
+    """Parse the metadata of the consecutive encoded log chunks that follow position `previous`.
+
+    Raises `Corrupt` if a chunk is invalid or out of order.
+    """
     chunks: list[Chunk] = []
     for one in encoded:
         chunk = parse_chunk_metadata(previous, one)
@@ -254,12 +257,12 @@ def common_prefix_length(mine: Iterable[Chunk], theirs: Iterable[Chunk]) -> int:
 
 
 def encode_members(members: Members) -> bytes:
-    """Encode a membership for the `extra` field of a MEMBERS entry."""
+    """Encode a membership for the `extra_data` field of a MEMBERS entry."""
     return msgspec.msgpack.encode(members)
 
 
 def decode_members(extra: bytes) -> Members:
-    """Decode the membership in the `extra` field of a MEMBERS entry. Raise `Corrupt` if it is invalid."""
+    """Decode the membership in the `extra_data` field of a MEMBERS entry. Raise `Corrupt` if it is invalid."""
     try:
         return msgspec.msgpack.decode(extra, type=Members)
     except (ValueError, RecursionError) as error:

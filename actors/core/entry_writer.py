@@ -21,7 +21,7 @@ from raylite.policies.quorum import Members
 
 
 class WalChunk(msgspec.Struct, frozen=True):
-    """A chunk whose pages are read from the WAL on demand. `read` returns the page in a WAL frame."""
+    """A log chunk whose pages are read from the WAL on demand. `read_frame_page` returns the page in a WAL frame."""
 
     header: ChunkHeader
     page_numbers: Sequence[int]
@@ -39,7 +39,7 @@ class WalChunk(msgspec.Struct, frozen=True):
 class NewChunk(Chunk, frozen=True, kw_only=True):
     """A log chunk that the leader has just created, with the source of its data.
 
-    `source` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames in the WAL.
+    `data_source` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames in the WAL.
     """
 
     data_source: bytes | WalChunk

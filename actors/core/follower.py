@@ -1,7 +1,7 @@
 """A follower's state machine for one database: promises, appends and leases (docs/internals/protocol.md).
 
 It takes messages and returns effects. The caller must carry out the effects in order, and may send a reply only after
-everything stored before it has been fsynced. In each effect, `to` identifies the request that is being answered.
+everything stored before it has been fsynced. In each effect, `reply_to` identifies the request that is being answered.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from raylite.policies.errors import Corrupt
 
 
 class SendReply(msgspec.Struct, frozen=True):
-    """An effect: send `message` in reply to the request `to`, once all earlier journal writes have been fsynced."""
+    """An effect: send `message` in reply to the request `reply_to`, once all earlier journal writes are fsynced."""
 
     reply_to: object
     message: m.FollowerReply
 
 
 class ReadIndexedChunks(msgspec.Struct, frozen=True):
-    """An effect: read log chunks from known journal locations, and send them in order in reply to the request `to`."""
+    """An effect: read log chunks from known journal locations, and send them in order in reply to `reply_to`."""
 
     reply_to: object
     after_position: Bookmark
@@ -48,7 +48,7 @@ class ReadIndexedChunks(msgspec.Struct, frozen=True):
 class ReadUnindexedChunks(msgspec.Struct, frozen=True):
     """An effect: scan the journal for old log chunks that are no longer indexed in memory, and send them in a reply.
 
-    The reply to the request `to` has about `max_bytes` bytes of the chunks after position `after`.
+    The reply to the request `reply_to` has about `max_bytes` bytes of the chunks after `after_position`.
     """
 
     reply_to: object
@@ -73,13 +73,13 @@ def disk_full_reply(message: m.FollowerRequest) -> m.DiskFull | None:
 class FollowerLog:
     """A follower's protocol state for one database.
 
-    A request with an epoch below `promised` changes nothing. Once the log is discarded or its database is dropped, the
-    follower never again answers for that log. Pass `recovered` if the log was read from disk at the time `started` (see
-    `Promised.seconds_since_log_recovery`).
+    A request with an epoch below `promised_epoch` changes nothing. Once the log is discarded or its database is
+    dropped, the follower never again answers for that log. Pass `recovered` if the log was read from disk at the time
+    `started` (see `Promised.seconds_since_log_recovery`).
 
     Attributes:
-        discarded: The log was corrupt and has been discarded.
-        dropped: The database has been deleted.
+        is_discarded_as_corrupt: The log was corrupt and has been discarded.
+        is_database_deleted: The database has been deleted.
         has_disk_space: Whether the disk has free space, as reported to leaders. The caller sets it.
         wall_clock_us: The follower's wall clock, as reported to leaders. The caller sets it.
     """
@@ -145,7 +145,10 @@ class FollowerLog:
         return self.lease_overdue_seconds(math.inf) > 0
 
     def leaderless_seconds(self, now: float) -> float:
-        """Return the seconds since the last lease expired or the last `Join` arrived, whichever is later."""
+        """Return for how many seconds this log has had no leader.
+
+        The time counts from the expiry of the last lease or the arrival of the last `Join`, whichever is later.
+        """
         return now - max(self.promise_state.leased_until, self._joined_at)
 
     def receive(self, message: m.FollowerRequest, to: object, now: float) -> list[Effect]:
@@ -190,7 +193,7 @@ class FollowerLog:
         )
 
     def needs_new_incarnation(self, message: m.Join) -> bool:
-        """Return whether this `Join` must start an empty log under a new incarnation id.
+        """Return whether this `Join` request must start an empty log with a new random id (its incarnation).
 
         It must if the current log was discarded as corrupt, or if the request asks to replace it. A deleted database is
         never joined again.
@@ -410,7 +413,7 @@ class FollowerLog:
 class Lease(msgspec.Struct, frozen=True):
     """A leader lease that this follower granted to the primary of `epoch`. It expires at `expires_at`.
 
-    `directory` is the id of the data directory that this primary has locked.
+    `holder_directory_id` is the id of the data directory that this primary has locked.
     """
 
     epoch: int
@@ -419,7 +422,7 @@ class Lease(msgspec.Struct, frozen=True):
 
 
 class PendingPromiseRequest(msgspec.Struct, frozen=True):
-    """An unanswered request to promise an epoch (a Paxos prepare). `to` identifies the request for the reply."""
+    """An unanswered request to promise an epoch (a Paxos prepare). `reply_to` says where to send the reply."""
 
     message: m.Promise
     reply_to: object
@@ -428,8 +431,8 @@ class PendingPromiseRequest(msgspec.Struct, frozen=True):
 class PromiseState:
     """The epoch that a follower has promised for one database, and the lease that it has granted.
 
-    `promised` never decreases. No promise is granted while a primary with another data directory holds a valid lease:
-    such requests stay in `deferred_requests` until the lease expires.
+    `promised_epoch` never decreases. No promise is granted while a primary with another data directory holds a valid
+    lease: such requests stay in `deferred_requests` until the lease expires.
     """
 
     def __init__(

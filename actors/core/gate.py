@@ -1,4 +1,4 @@
-"""Query admission and the output gate (docs/internals/protocol.md).
+"""Admits queries to a primary, and delays their responses until the data is committed (docs/internals/protocol.md).
 
 Each response has a log position: the newest entry that its query may have seen. The gate holds the response until that
 entry is committed. The response is replaced by an error if it times out or the primary stops first.
@@ -88,7 +88,7 @@ class CommitWaitQueue(Generic[T]):
     def close(self, error: Error) -> list[T]:
         """Close the queue and return all waiters in order.
 
-        `enqueue_unless_committed` then raises the `error` of the first call to `close`.
+        Later attempts to queue a waiter raise the `error` of the first call to this method.
         """
         if self.close_error is None:
             self.close_error = error
@@ -96,7 +96,7 @@ class CommitWaitQueue(Generic[T]):
 
 
 class Respond(msgspec.Struct, frozen=True):
-    """An effect: send a client the held response that `request_token` identifies, or send `error` if it is set."""
+    """An effect: send a client the query response that was held back under `token`, or send `error` if it is set."""
 
     token: object
     bookmark: Bookmark
@@ -235,7 +235,7 @@ class QueryGate:
         return self._release_responses(waiting, now)
 
     def tick(self, now: float) -> list[Respond]:
-        """Refresh the quorum check, and return errors for the responses that have timed out."""
+        """Check again whether a quorum responds, and return errors for the held query responses that have timed out."""
         with suppress(Error):
             self._check_quorum(now)
         late = [*self._responses_awaiting_commit.remove_matching(lambda one: self._has_timed_out(one, now))]
@@ -256,7 +256,10 @@ class QueryGate:
         return [self._error_response(one) for one in waiting]
 
     def _release_responses(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
-        """Release committed responses. Reads also need a valid lease, whereas a write's commit proves leadership."""
+        """Return the effects that send clients these held responses, whose log entries are now committed.
+
+        A read's response also needs a valid lease, whereas a write's commit proves leadership.
+        """
         reads = [one for one in waiting if not one.is_write]
         if reads and not self._leader.holds_lease(now):
             self.responses_awaiting_lease += reads

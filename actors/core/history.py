@@ -83,7 +83,7 @@ class LogHistory:
         return self.reaches_position(bookmark) and self._matches_digest_or_epoch(bookmark)
 
     def has_digest_for(self, bookmark: Bookmark) -> bool:
-        """Return whether this entry's digest is still kept, which makes the result of `contains` exact."""
+        """Return whether this log entry's digest is still in memory, so that its bookmark can be checked exactly."""
         return bookmark.sequence in self._digests_by_sequence
 
     def contradicts_commit(self, committed: Bookmark) -> bool:

@@ -33,7 +33,7 @@ class _StoredKeys(msgspec.Struct, frozen=True, array_like=True):
 class IdempotencyKeys:
     """A bounded table of the idempotency keys and results of the most recent writes.
 
-    Keys of entries after the sequence number `floor` are all present. Older keys may have been evicted.
+    Keys of entries after `evicted_through_sequence` are all present. Older keys may have been evicted.
     """
 
     def __init__(
@@ -130,7 +130,10 @@ class IdempotencyKeys:
 
 
 def _check_stored_keys(stored: _StoredKeys, sequence: int) -> None:
-    """Raise `Corrupt` unless the keys are unique and their sequence numbers ascend within `floor..sequence`."""
+    """Raise `Corrupt` unless the stored idempotency keys are unique and in log order.
+
+    Their sequence numbers must lie between `stored.evicted_through_sequence` and `sequence`.
+    """
     sequences = [stored.evicted_through_sequence, *(at for at, _ in stored.keyed_outcomes)]
     ascending = all(before <= after for before, after in pairwise(sequences))
     if not ascending or stored.evicted_through_sequence < 0 or sequences[-1] > sequence:

@@ -106,13 +106,16 @@ class MembershipChange:
         return self._propose_members(self._voters.members)
 
     def on_entry_appended(self, members: Members, ordinal: int, now: float) -> None:
-        """Switch to `members`, because their membership entry was appended to the log. The entry ends at `ordinal`."""
+        """Make `members` the voters, because their membership entry was appended to the log.
+
+        The entry ends at the chunk number `ordinal`.
+        """
         self._has_members_entry_in_epoch = True
         self._proposed_members, self._uncommitted_entry_ordinal = None, ordinal
         self._voters.set_members(members, now)
 
     def on_commit_advanced(self) -> list[ProposeMembers]:
-        """Take the next step of the change, if any, after the commit index has advanced."""
+        """Take the next step of the membership change, if any, after the commit index has advanced."""
         following = self._voters.members.incoming
         if self._uncommitted_entry_ordinal > self._commit_index.committed_ordinal:
             return []
@@ -253,7 +256,7 @@ class Leader:
         return self.voters.followers_acked_through(self.chunk_window.first_ordinal)
 
     def is_adopted_log_unavailable(self, now: float) -> bool:
-        """Return whether the log that the takeover adopted cannot be read from any follower.
+        """Return whether no follower can supply the log that this leader chose to continue when it was elected.
 
         That is the case if a quorum reports that it lacks that log, and no responsive follower has it.
         """
@@ -266,7 +269,7 @@ class Leader:
         return not has_log and is_quorum(self.members, without)
 
     def is_position_committed(self, position: Bookmark, matched: Bookmark) -> bool:
-        """Return whether a position read from one of the `followers_with_matching_log` is in a committed entry.
+        """Return whether a log position, read from a follower whose log matches this leader's, is in a committed entry.
 
         `matched` is where the leader's in-memory window started when `followers_with_matching_log` was evaluated.
         """
@@ -380,7 +383,7 @@ class Leader:
     # Replies
 
     def on_reply(self, peer_id: str, reply: m.FollowerReply, now: float) -> Sequence[Effect]:
-        """Handle a peer's reply to an append or a rebase, and return the effects."""
+        """Handle a peer's reply to an append, or to a request to restart its log at a later entry."""
         peer = self.peers.get(peer_id)
         if peer is None or self.is_fenced:
             return []
@@ -405,7 +408,10 @@ class Leader:
     def on_fetch_reply(
         self, peer_id: str, reply: m.FollowerReply, chunks: Sequence[Chunk], now: float
     ) -> Sequence[Effect]:
-        """Handle a follower's reply to `FetchChunks`. `chunks` is the metadata of `reply.chunks`."""
+        """Handle a follower's reply to a read of the log chunks that a lagging peer lacks.
+
+        `chunks` is the metadata of `reply.chunks`.
+        """
         peer = self.peers.get(peer_id)
         if peer is None or peer.state is not PeerState.CATCHING_UP or peer.catch_up_position is None:
             return []
@@ -423,7 +429,7 @@ class Leader:
     def _on_position_not_found(
         self, peer: PeerProgress, reply: m.PositionNotFound, now: float
     ) -> Sequence[Effect]:
-        """Handle a fetch whose start position is not in the source's log, usually because it was compacted.
+        """Handle a catch-up read whose start position the source follower lacks, usually because it was compacted.
 
         A lagging follower restarts its log at the source's base, and a replica rebuilds its database file. The peer's
         log may end in the middle of the base entry itself.

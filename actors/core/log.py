@@ -26,7 +26,7 @@ from raylite.policies.quorum import Members
 class UnindexedRange(msgspec.Struct, frozen=True):
     """A committed part of a follower's log that is still in the journal on disk, but no longer in the in-memory index.
 
-    Its chunks follow `start`, end at `end_position`, and are stored in the journal segments `first_segment` to
+    Its chunks follow `start_base`, end at `end_position`, and are stored in the journal segments `first_segment` to
     `last_segment`.
     """
 
@@ -82,7 +82,7 @@ class StoredLog:
         return self.log_index.record_locations[0].segment if self.log_index.record_locations else None
 
     def unindex_before_segment(self, segment: int) -> None:
-        """Drop the committed chunks before this segment from the index. They stay on disk."""
+        """Drop from the in-memory index the committed chunks in journal segments before this one. They stay on disk."""
         index = self.log_index
         if not index.record_locations or index.record_locations[0].segment >= segment:
             return
@@ -216,7 +216,10 @@ class StoredLog:
         return len(self.log_index.chunks)
 
     def advance_commit(self, message: m.Append) -> list[StoreEffect]:
-        """Advance the commit position to the leader's, as far as this stored append proves that the logs match."""
+        """Advance the commit position towards the leader's, but only as far as the two logs are known to match.
+
+        The append that was just stored shows how far they match.
+        """
         committed = message.committed
         if committed.sequence <= self.commit_position.sequence:
             return []

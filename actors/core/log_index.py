@@ -28,11 +28,11 @@ class RecordLocation(msgspec.Struct, frozen=True, gc=False):
 
 
 class LogIndex:
-    """The in-memory metadata of a log's consecutive chunks after position `base`.
+    """The in-memory metadata of a log's consecutive chunks after `base_position`.
 
-    Only the last entry can be incomplete, and `last_entry_position` excludes it. Only the last entry can be incomplete,
-    and `last_entry_position` excludes it. The arguments `members`, `epochs` and `base_us` describe the log up to the
-    base (see `LogBase`). The caller that stores the chunks fills in `record_locations`.
+    Only the last entry can be incomplete, and `last_entry_position` excludes it. The arguments `members`, `epochs` and
+    `base_us` describe the log up to the base (see `LogBase`). The caller that stores the chunks fills in
+    `record_locations`.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class LogIndex:
 
     @property
     def last_entry_position(self) -> Bookmark:
-        """The position of the last complete entry, or `base` if there is none."""
+        """The position of the last complete entry, or the position after which the log starts if there is none."""
         return self.position_after_chunks(self._complete_chunk_count)
 
     @property
@@ -97,7 +97,7 @@ class LogIndex:
         return count
 
     def base_after_chunks(self, count: int) -> LogBase | None:
-        """Return the `LogBase` that the log would start from if its first `count` chunks were compacted.
+        """Return the start position and metadata that the log would have if its first `count` chunks were compacted.
 
         The chunks must end with a complete entry. Returns None if the log has no membership at that point.
         """
@@ -110,9 +110,9 @@ class LogIndex:
 
     @property
     def base_with_earliest_members(self) -> LogBase | None:
-        """The `LogBase` from which the index starts.
+        """The entry after which this index starts, with its membership and epochs.
 
-        An unknown initial membership is replaced by the first in the log.
+        If the membership at that entry is unknown, the first membership in the log is used.
         """
         return self.base_after_chunks(0) or (
             LogBase(self.base_position, self._membership_history[0][1]) if self._membership_history else None
@@ -189,7 +189,7 @@ class LogBase(msgspec.Struct, frozen=True, array_like=True):
     time_us: int = 0
 
     def advanced_past(self, chunks: Sequence[Chunk]) -> LogBase:
-        """Return the `LogBase` that results from compacting these chunks away.
+        """Return the log's new start position and metadata, once these chunks are dropped from its front.
 
         They must directly follow this base, and end with a complete entry.
         """

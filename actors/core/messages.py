@@ -73,7 +73,7 @@ class Append(Message, frozen=True):
     Attributes:
         incarnation: The follower's incarnation, or empty for a replica.
         position: The position after the last chunk, or `previous` if there is none. The receiver verifies it.
-        expected_commit_positions: The leader's commit position. For a replica it is capped at `position`.
+        committed: The leader's commit position. For a replica it is capped at `position`.
         commit_time_us: The leader's wall clock at that commit.
         epochs: The epoch table (see `Promised`). Only the first message of a connection has it.
         newest: The leader's commit position without the cap. Only the first message of a connection has it.
@@ -144,7 +144,7 @@ class Drop(Message, frozen=True):
 
 
 class CheckLogs(Message, frozen=True):
-    """Ask a follower which of these logs it does not have. `database` is empty.
+    """Ask a follower which of these databases' logs it does not have. The inherited `database` field is empty.
 
     Attributes:
         expected_incarnations: Pairs of a database id and the follower's expected incarnation in that database.
@@ -163,7 +163,7 @@ class Follow(Message, frozen=True):
     """A replica's request to receive the log from the primary.
 
     Attributes:
-        expected_commit_positions: The newest committed entry that the replica has.
+        committed: The newest committed entry that the replica has.
         epoch: The highest epoch that the replica has seen.
     """
 
@@ -177,7 +177,7 @@ class Follow(Message, frozen=True):
 
 
 class Joined(Message, frozen=True):
-    """The reply to `Join`. `incarnation` is the random id of the follower's log of that database."""
+    """A follower's confirmation that it has created a log for the database. `incarnation` is that log's random id."""
 
     incarnation: str
 
@@ -242,7 +242,7 @@ class LogMismatch(Message, frozen=True):
 
     Attributes:
         tail: The position of the receiver's last complete entry.
-        expected_commit_positions: The receiver's commit position.
+        committed: The receiver's commit position.
     """
 
     number: int
@@ -256,7 +256,7 @@ class StaleEpoch(Message, frozen=True):
 
     Attributes:
         epoch: The highest epoch that the receiver has accepted.
-        expected_commit_positions: The follower's commit position, if the request was an append.
+        committed: The follower's commit position, if the request was an append.
     """
 
     number: int
@@ -280,7 +280,7 @@ class NoSuchLog(Message, frozen=True):
 class Chunks(Message, frozen=True):
     """The reply to `ReadChunks`: the chunks after position `after`.
 
-    Those beyond `expected_commit_positions` may be uncommitted.
+    Those beyond the follower's commit position, `committed`, may be uncommitted.
     """
 
     after: Bookmark
@@ -305,9 +305,11 @@ class PositionNotFound(Message, frozen=True):
 
 
 class Rebased(Message, frozen=True):
-    """The reply to `Rebase`: the follower's log durably contains `position` or starts after it.
+    """The reply to a request to restart a log at a later entry.
 
-    `number` and `epoch` are copied from the request. It echoes `number` and `epoch`.
+    The follower's log durably contains `position` or starts after it.
+
+    `number` and `epoch` are copied from the request.
     """
 
     number: int

@@ -1,4 +1,4 @@
-"""A leader without periodic heartbeats, for primaries that run in a host (docs/internals/hosts.md).
+"""A leader without periodic heartbeats, for primaries that share a host process (docs/internals/hosts.md).
 
 It renews its lease when a read needs it, and sends one heartbeat after a write to spread the commit position. Becoming
 idle sends nothing and leaves the lease alone, so safety rests on the same lease check as with periodic heartbeats.
@@ -132,7 +132,7 @@ class OnDemandLeader(Leader):
         return effects
 
     def expect_followers_to_connect(self, now: float) -> None:
-        """Start counting each disconnected follower as silent, because there is now something to send to it."""
+        """Start the unresponsiveness timer of each disconnected follower, as there is now something to send to it."""
         for peer in self.peers.values():
             if peer.state is PeerState.DISCONNECTED and isinstance(peer, OnDemandPeerProgress):
                 peer.expect_reply_since(now)
@@ -146,9 +146,9 @@ class OnDemandLeader(Leader):
         ]
 
     def peers_of_follower(self, name: str) -> list[OnDemandPeerProgress]:
-        """Return the peers for the follower with this name.
+        """Return the replication progress of each log of the follower with this name.
 
-        While it rejoins there are two: its old log and its new one.
+        While the follower rejoins there are two: its old log and its new one.
         """
         return [
             peer

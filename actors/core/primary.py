@@ -119,7 +119,10 @@ class PrimaryStateMachine:
         return self.leader.commit_position if self.leader else None
 
     def needs_tick(self, now: float) -> bool:
-        """Return whether `tick` is needed. Only another event can change the result from False to True."""
+        """Return whether this primary has timed work, such as heartbeats or retries, for which `tick` must be called.
+
+        Only another event can change the result from False to True.
+        """
         if self.phase is PrimaryPhase.OVER:
             return False
         if self.phase is not PrimaryPhase.OPEN or not isinstance(self.leader, OnDemandLeader):
@@ -240,13 +243,16 @@ class PrimaryStateMachine:
     def on_fetch_reply(
         self, peer_id: str, reply: m.FollowerReply, chunks: Sequence[Chunk], now: float
     ) -> list[Effect]:
-        """Handle a follower's reply to `FetchChunks`. See `Leader.on_fetch_reply`."""
+        """Handle a follower's reply to a read of the log chunks that a lagging peer lacks.
+
+        See `Leader.on_fetch_reply`.
+        """
         if self.leader is None or self.phase is PrimaryPhase.OVER:
             return []
         return self._expand_leader_effects(self.leader.on_fetch_reply(peer_id, reply, chunks, now), now)
 
     def on_chunks_unavailable(self, peer_id: str, first: int, now: float) -> list[Effect]:
-        """Handle a send that failed because the primary no longer has the data of the chunk with ordinal `first`."""
+        """Handle an append that could not be sent, because the primary no longer has the data of log chunk `first`."""
         if self.leader is None or self.phase is PrimaryPhase.OVER:
             return []
         return self._expand_leader_effects(self.leader.on_chunks_unavailable(peer_id, first, now), now)
@@ -263,7 +269,10 @@ class PrimaryStateMachine:
         return self._expand_leader_effects(self.leader.propose(chunks, now), now)
 
     def on_query_finished(self, waiting: HeldResponse, now: float) -> Sequence[Effect]:
-        """Hold the response of a finished query until it is safe to send. See `QueryGate.on_query_finished`."""
+        """Hold the response of a finished query until the log entries that the query may have seen are committed.
+
+        See `QueryGate.on_query_finished`.
+        """
         assert self.query_gate is not None, "a query runs only after the takeover"
         released = self.query_gate.on_query_finished(waiting, now)
         return (
@@ -309,7 +318,7 @@ class PrimaryStateMachine:
         ]
 
     def is_adopted_log_lost(self, now: float) -> bool:
-        """Return whether the only follower with the last entries of the adopted log was lost before they were copied.
+        """Return whether the last entries of the log chosen at takeover were lost with the only follower that had them.
 
         This primary can then never serve queries. Those entries were not committed, so the next primary can adopt a
         shorter log.
@@ -365,7 +374,10 @@ class PrimaryStateMachine:
         return QueryGate(self.name, leader, history)
 
     def _expand_leader_effects(self, effects: Sequence[lead.Effect], now: float) -> list[Effect]:
-        """Return the leader's effects together with the phase changes and responses that they cause."""
+        """Advance this primary's phase according to the leader's effects, and return the effects for the caller.
+
+        They include the query responses that a commit releases, or that fencing turns into errors.
+        """
         carried: list[Effect] = []
         for effect in effects:
             if isinstance(effect, ProposeMembers) and self.phase is not PrimaryPhase.OPEN:

@@ -31,7 +31,10 @@ class PeerState(enum.Enum):
 
 
 def follower_peer_id(member: Member) -> str:
-    """Return the id of a follower as a leader's peer. It includes the incarnation, so no two logs share an id."""
+    """Return the key under which a leader tracks a follower.
+
+    It includes the random id of the follower's log (its incarnation), so no two logs share a key.
+    """
     return f"{member.follower}/{member.incarnation}"
 
 
@@ -45,7 +48,7 @@ class PeerProgress:
         next_ordinal: The ordinal of the next chunk to send.
         position_before_next_chunk: The position before that chunk.
         acked_ordinal: The peer holds all chunks below this ordinal. A follower has also fsynced them.
-        min_current_message_number: The message number of the latest probe.
+        min_current_message_number: The message number of the latest probe, or of the latest forwarded chunks.
         has_no_log: The peer does not know the database, or has discarded its log.
         has_low_disk_space: The peer reports low disk space.
         is_disk_full: The peer rejected a message for lack of space. It gets no chunks until it reports free space.
@@ -114,7 +117,7 @@ class PeerProgress:
         )
 
     def is_reply_overdue(self, now: float) -> bool:
-        """Return whether a reply is overdue."""
+        """Return whether the leader has waited too long for a reply from this peer."""
         since = self._inflight_messages[0][2] if self._inflight_messages else now
         if self.state in (PeerState.CATCHING_UP, PeerState.PROBING):
             since = self._last_sent_at

@@ -59,7 +59,7 @@ class ReplicaLog:
     Attributes:
         published_position: The newest entry that is visible to readers. It is committed, and only `roll_back` lowers
             it.
-        unpublished_chunks: The consecutive chunks that are written after `published`.
+        unpublished_chunks: The consecutive chunks that are written after `published_position`.
     """
 
     parse_chunks = staticmethod(parse_chunks_metadata)

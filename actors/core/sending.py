@@ -1,4 +1,4 @@
-"""Batching and flow control for the appends that a leader sends from its window."""
+"""Batching and flow control for the appends that a leader sends from its in-memory window of log chunks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raylite.policies.bookmark import Bookmark
 
 
 class SendAppend(msgspec.Struct, frozen=True):
-    """An effect: send a peer an `Append` with the leader's chunks that have the ordinals `first_ordinal` to `end - 1`.
+    """An effect: send a peer an `Append` with the leader's log chunks numbered `first_ordinal` to `end_ordinal - 1`.
 
     An empty range makes it a heartbeat.
     """
@@ -47,7 +47,7 @@ DEFAULT_FLOW_LIMITS = FlowLimits()
 
 
 class AppendSender:
-    """Builds appends, heartbeats and probes.
+    """Builds the appends, heartbeats and log probes that a leader sends to its followers and replicas.
 
     `last_message_number` is the latest message number, shared by all peers.
     """

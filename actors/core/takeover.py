@@ -139,7 +139,10 @@ class Takeover:
         self.required_position, self.awaits_required_position = committed, False
 
     def adopt_log_if_wait_over(self, now: float) -> AdoptedLog | None:
-        """Adopt and return the newest log if the wait for absent members is over. Call this before each `tick`."""
+        """Choose and return the newest follower log to continue, if the wait for members that have not replied is over.
+
+        Call this before each `tick`.
+        """
         return self._try_adopt_log(now) if self.awaited_members and self.adopted_log is None else None
 
     def tick(self, now: float) -> list[SendPromiseRequest]:
@@ -158,7 +161,7 @@ class Takeover:
         ]
 
     def update_members(self, members: Members) -> None:
-        """Request promises from this newly reported member set.
+        """Ask this newly reported set of followers to promise the proposed epoch.
 
         The newest log's membership still decides the quorum.
         """
@@ -173,7 +176,7 @@ class Takeover:
         return [self._request_promise(member)]
 
     def on_reply(self, member: Member, reply: m.FollowerReply, now: float) -> AdoptedLog | None:
-        """Handle a follower's reply. Return the adopted log if this reply completes the takeover."""
+        """Handle a follower's reply to a promise request. If it completes the takeover, return the log to continue."""
         if self.adopted_log is not None:
             return None
         if isinstance(reply, m.Promised):

@@ -13,7 +13,7 @@ from raylite.policies.bookmark import Bookmark
 
 
 class ChunkWindow:
-    """The recent log chunks that a leader keeps in memory, numbered by the ordinals `first` to `end - 1`.
+    """The recent log chunks that a leader keeps in memory, numbered from `first_ordinal` to `end_ordinal - 1`.
 
     Attributes:
         start_position: The position before the first chunk. It is always the end of an entry.
@@ -57,7 +57,7 @@ class ChunkWindow:
         return self._ordinals_by_digest.get(position.digest)
 
     def round_down_to_entry_end(self, ordinal: int) -> int:
-        """Round an ordinal down to the end of a complete entry, or to the start of the window."""
+        """Round a log chunk's number down to the end of a complete log entry, or to the start of this window."""
         while ordinal > self.first_ordinal and not self.chunk_at(ordinal - 1).is_last_in_entry:
             ordinal -= 1
         return ordinal

@@ -117,7 +117,7 @@ def make_tombstone(database: str) -> CheckpointEntry:
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of the checkpoint file. Segments numbered below `first` are deleted, or about to be."""
+    """The contents of the checkpoint file. Journal segments below `first_segment` are deleted, or about to be."""
 
     first_segment: int
     database_entries: tuple[CheckpointEntry, ...]

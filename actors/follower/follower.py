@@ -87,7 +87,7 @@ class Follower(ActorService):
         return await super().endpoint()
 
     async def prefetch(self, database_id: str) -> None:
-        """Download a database for a primary that is about to move to this node. See `prefetch`."""
+        """Download a database file from cold storage, for a primary that is about to move to this node."""
         await prefetch(
             self.settings,
             database_id,

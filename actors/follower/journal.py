@@ -54,13 +54,13 @@ from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
 from raylite.policies.limits import DIRECTORY_LOCK_WAIT_SECONDS, SEGMENT_BYTES
 
 SEGMENT_RESERVE_DIVISOR = 64
-"""Reserves the last 1/64 of a segment for small batches and compaction, in case the disk fills up."""
+"""The last 1/64 of a journal segment is reserved for small writes and compaction, in case the disk fills up."""
 MAX_SMALL_BATCH_BYTES = 1024
 """The largest batch of records that may use the space which each segment reserves for a full disk."""
 
 
 def new_salt() -> bytes:
-    """Return a random salt for a new segment."""
+    """Return a random salt for a new journal segment. Its records carry the salt, which tells them from stale data."""
     return machine.current_machine.secure_random_bytes(SALT_BYTES)
 
 
@@ -181,7 +181,9 @@ class Journal:
     def write(self, records: Sequence[JournalRecord]) -> list[RecordLocation]:
         """Append records and return their locations.
 
-        They are durable after the next `sync`. Raises like `reserve_space`.
+        They are durable after the next `sync`.
+
+        Raises `StorageFull` if they do not fit, and `StorageFailed` if the journal is broken.
         """
         parts = [encode_record_fields(record) for record in records]
         if not self._current_segment.has_space_for(size := sum(one.size_bytes for one in parts)):
@@ -270,7 +272,7 @@ class Journal:
         return None if chosen is None else self.read_chunks(log.log_index.record_locations[chosen])
 
     def _scan_unindexed_range(self, database: str, part: UnindexedRange) -> StoredLog:
-        """Rebuild the index of a range by replaying the database's records in its segments, including truncations."""
+        """Rebuild the index of an old part of a database's log from its journal records, including truncations."""
         base, some = part.start_base, "an incarnation"
         state = RecoveredLog.from_checkpoint(
             CheckpointEntry(

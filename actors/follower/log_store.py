@@ -187,7 +187,7 @@ class LogStore:
         self._create_log_incarnation(database)
 
     def find_missing_logs(self, payload: m.CheckLogs) -> m.MissingLogs:
-        """Report which of the logs in a `CheckLogs` request this follower lacks, or has in another state.
+        """Report which of the requested logs this follower lacks, or has with another incarnation or commit position.
 
         Does no I/O.
         """
@@ -471,7 +471,10 @@ class LogStore:
 
 
 def _max_bytes_written(payload: m.FollowerRequest, log: core.FollowerLog | None) -> int:
-    """Return an upper bound on the bytes that a request writes, not counting a lone commit position."""
+    """Return an upper bound on the bytes that a replication request writes to the journal.
+
+    The record of a commit position does not count if it is all that the request writes.
+    """
     record = RECORD_HEADER_BYTES + len(payload.database.encode()) + POSITION_BYTES
     match payload:
         case m.Append() if payload.chunks or (log and payload.epoch > log.promise_state.promised_epoch):

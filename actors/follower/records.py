@@ -118,7 +118,7 @@ SYNCED = RecordFields(RecordKind.SYNC_MARK, b"")
 class RecordHeader(msgspec.Struct, frozen=True, gc=False):
     """A decoded record header with a valid checksum.
 
-    `start_offset`, `payload` and `end_offset` are offsets in the segment.
+    `start_offset`, `payload_offset` and `end_offset` are offsets in the segment.
     """
 
     kind: int

@@ -41,10 +41,11 @@ class RecoveredLog:
     """The state of one database as recovered from the journal. A discarded or dropped log is always empty.
 
     Attributes:
-        stored: The recovered log.
-        discarded: The log is corrupt and has been discarded.
+        stored_log: The recovered log.
+        is_discarded_as_corrupt: The log is corrupt and has been discarded.
         is_discard_recorded: The journal already records that the log was discarded.
-        dropped: The journal records that the database was deleted. No other record or corruption overrides that.
+        is_database_deleted: The journal records that the database was deleted. No other record or corruption overrides
+            that.
     """
 
     def __init__(self, database: str) -> None:

@@ -50,7 +50,7 @@ class NewSegment(msgspec.Struct, frozen=True):
 
     Attributes:
         encoded_records: The segment's first records, encoded.
-        database_count: The ids of the databases in those records.
+        database_ids: The ids of the databases in those records.
         previous_segment_number: The number of the newest existing segment, or 0 if there is none or it is unreadable.
         previous_segment_end_offset: The offset at which the valid records of that segment end.
     """
@@ -254,7 +254,7 @@ class SegmentScan(msgspec.Struct, frozen=True):
     """The contents of one segment.
 
     Attributes:
-        header: The segment header, or None if it is corrupt. There are no items in that case.
+        header: The segment header, or None if it is corrupt. No records are read in that case.
         synced_offset: Everything before this offset was once fsynced.
         database_count: The number of databases that have had records in the segment.
         seen_database_ids: The databases named by the valid record headers.

@@ -103,8 +103,9 @@ def list_segment_numbers(files: FileSystem, directory: Path) -> list[int]:
 class OpenSegment:
     """The segment that is being written. Only one thread may use it.
 
-    `required_sync_offset` is the end offset of the last record that requires an fsync. `synced <= end <= capacity`
-    always holds, and there is always space for a sync mark after the last record.
+    `required_sync_offset` is the end offset of the last record that requires an fsync.
+    `synced_offset <= end_offset <= capacity_bytes` always holds, and there is always space for a sync mark after the
+    last record.
     """
 
     def __init__(

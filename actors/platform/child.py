@@ -53,7 +53,9 @@ from importlib import import_module
 from raylite.actors.platform.child import PipeToParent
 import_module(module).main(setup, PipeToParent(int(descriptor), int(parent_pid)))
 """
-"""The child's program. It gets the parent's module path, which a Ray runtime environment may have changed.
+"""The Python source that a child process runs at startup.
+
+It gets the parent's module path, which a Ray runtime environment may have changed.
 
 With a `directory`, an empty package stands in for `raylite`, so that the child does not import the client.
 """
@@ -199,7 +201,7 @@ class ChildProcess:
             return 0
 
     def receive(self, size: int) -> bytes:
-        """Return up to `size` bytes from the child, or none after a timeout. Raise `EOFError` if it has exited."""
+        """Return up to `size` bytes from the child, or no bytes after a timeout. Raise `EOFError` if it has exited."""
         try:
             if data := self._socket.recv(size):
                 return data

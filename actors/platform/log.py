@@ -45,7 +45,7 @@ class AuditRecord(msgspec.Struct, frozen=True):
         who: The name of the token's holder. It is "" for a caller inside the Ray cluster, or an unknown one.
         what: The action.
         database: The database as the caller named it, or the token's name for an action on a token.
-        outcome: `DONE`, or why the action failed.
+        outcome: `AUDIT_OUTCOME_DONE`, or why the action failed.
     """
 
     who: str
@@ -109,7 +109,10 @@ def status_change_events(before: ActorStatus, now: ActorStatus) -> Iterator[Even
 
 
 def _problems_not_in(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
-    """Return the problems that are not among `others`. Problems that differ only in their numbers count as equal."""
+    """Return an actor's problem messages that are not among `others`.
+
+    Problems that differ only in their numbers count as equal.
+    """
     known = {_strip_numbers(one) for one in others}
     return [one for one in problems if _strip_numbers(one) not in known]
 

@@ -19,7 +19,7 @@ class CancellationToken:
         self._is_cancelled = False
 
     def cancel(self) -> None:
-        """Cancel the work, so that every later `raise_if_cancelled_or_expired` raises `Interrupted`."""
+        """Cancel the work that uses this token. Its next check of the token raises `Interrupted`."""
         self._is_cancelled = True
 
     @property

@@ -26,7 +26,7 @@ async def run_in_thread(
 ) -> T:
     """Run `work(*args)` in the loop's default executor and return its result.
 
-    See `await_thread_result` for cancellation.
+    If cancelled, this waits for the work to end before raising.
     """
     context = contextvars.copy_context()
     future = asyncio.get_running_loop().run_in_executor(None, lambda: context.run(work, *args))

@@ -1,6 +1,6 @@
 """The directory of a primary or replica: its lock, and the metadata that says what its database file contains.
 
-See `generation` for the layout.
+See `actors/storage/generation.py` for the layout.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class DatabaseFileMetadata(msgspec.Struct, frozen=True):
     goal: Bookmark | None = None
 
     def encode(self) -> bytes:
-        """Encode the record as JSON with a checksum."""
+        """Encode the metadata as JSON with a checksum."""
         goal = str(self.goal) if self.goal else ""
         stored = _StoredFileMetadata(
             _METADATA_VERSION, self.database_id, self.boot_id, str(self.applied_position), goal
@@ -70,7 +70,7 @@ class DatabaseFileMetadata(msgspec.Struct, frozen=True):
 
     @classmethod
     def decode(cls, encoded: bytes) -> DatabaseFileMetadata:
-        """Decode a stored record. Raise `Corrupt` if it is invalid."""
+        """Decode the stored metadata. Raise `Corrupt` if it is invalid."""
         try:
             stored = msgspec.json.decode(encoded, type=_StoredFileMetadata)
             goal = Bookmark.parse(stored.goal) if stored.goal else None
@@ -260,10 +260,7 @@ class DatabaseDirectory:
         return not (self.path / _METADATA_FILE).exists() and bool(self.generation_folders())
 
     def generation_folders(self) -> list[Path]:
-        """Return the generation folders, oldest first.
-
-        Each owner of the directory creates one for the database file.
-        """
+        """Return the numbered folders for the database file, oldest first. Each owner of the directory creates one."""
         return sorted(self.path.glob(f"{_GENERATION_FOLDER_PREFIX}{'[0-9]' * _GENERATION_DIGITS}"))
 
     def create_generation_folder(self) -> Path:
@@ -399,8 +396,8 @@ def _remove_directory(path: Path) -> None:
 class UnusedDirectoryCleaner:
     """Deletes a node's unused database directories, such as those left by a primary that now runs on another node.
 
-    Every new owner of a directory creates a generation. `_first_seen_at_by_generation` holds the `boottime` at which
-    each directory's newest generation was first seen.
+    Every new owner of a directory creates a generation, which is a numbered folder for the database file.
+    `_first_seen_at_by_generation` holds the `boottime` at which each directory's newest generation was first seen.
     """
 
     def __init__(self, databases: Path) -> None:
@@ -424,7 +421,7 @@ class UnusedDirectoryCleaner:
                 copy.parent.rmdir()
 
     def _newest_generations(self) -> Iterator[str]:
-        """Yield the relative path of the newest generation folder in each database directory.
+        """Yield, for each database directory, the relative path of the newest numbered folder for its database file.
 
         The paths are strings, because `Path` objects are too costly for 50,000 databases.
         """

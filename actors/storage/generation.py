@@ -42,14 +42,14 @@ _PAGE_COUNT_OFFSET: Final = 28
 
 
 class DatabaseFileGeneration:
-    """A database file in a folder that belongs to one process. Each new owner moves the file into a new folder.
+    """A database file in a numbered folder that belongs to one process. Each new owner moves it into a new folder.
 
     When that folder is created, no other process has the file open.
 
     Attributes:
         reset_reason: Why the previous file was replaced by an empty one. Empty if it was reused, or if there was none.
         is_new: Whether the file was created instead of taken over from the previous generation.
-        idempotency_keys: The idempotency keys as of the entry `applied`. The primary and its replay keep them in step
+        idempotency_keys: The idempotency keys as of `applied_position`. The primary and its replay keep them in step
             with it.
     """
 
@@ -137,7 +137,7 @@ class DatabaseFileGeneration:
 
     @staticmethod
     def remove_unused_seeded_directory(path: Path) -> None:
-        """Delete a directory that `seed_directory` prepared, unless a process has used it or is using it."""
+        """Delete a directory that was given a database file in advance, unless a process has used it or is using it."""
         if not path.is_dir():
             return
         try:
