@@ -49,7 +49,7 @@ class Fork(msgspec.Struct, frozen=True):
 
 
 class ActorPlacement(msgspec.Struct, frozen=True):
-    """Where a primary or replica runs. `primary_host` is the host's name, or "" for a dedicated actor."""
+    """Where a primary or replica runs. `host` is its shared host's name, or "" for a dedicated actor."""
 
     actor: str
     region: str
@@ -145,7 +145,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
 
     @property
     def route(self) -> RouteEntry:
-        """Where clients find the primary and replicas while the database is not hibernating."""
+        """The routing entry that tells clients where the primary and replicas run, unless the database hibernates."""
 
         def placed(actor: str, region: str) -> ActorPlacement:
             return ActorPlacement(actor, region, self.hosts_by_actor.get(actor, ""))

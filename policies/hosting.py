@@ -43,7 +43,7 @@ class PlacementMode(enum.StrEnum):
 
 
 class HostAssignments(msgspec.Struct, frozen=True):
-    """A change to the guests of one host.
+    """The registry's instruction to a shared host to start or stop primaries and replicas, the host's guests.
 
     The registry assigns `version` after committing a change, and before it reads the catalogue for a complete list.
     A host can therefore ignore whatever is older than what it already knows about a guest.
@@ -87,7 +87,9 @@ class HostReport(msgspec.Struct, frozen=True):
 
 
 class GuestBookmarks(msgspec.Struct, frozen=True):
-    """The bookmarks of a host's guests that changed after some version. The bookmark of a closed guest is "".
+    """The bookmarks of a shared host's primaries and replicas (its guests) that changed since a given version.
+
+    The bookmark of a closed guest is "".
 
     A version is meaningful only together with its `source_process`, which identifies the host's process.
     """
@@ -102,12 +104,12 @@ class GuestMissing(msgspec.Struct, frozen=True):
 
 
 def registry_epoch_of(version: int) -> int:
-    """Return the epoch of the registry that issued an `HostAssignments.version`."""
+    """Return the registry's epoch, which is stored in the high bits of a `HostAssignments.version`."""
     return version >> ASSIGNMENT_VERSION_COUNTER_BITS
 
 
 def host_name(region: str, number: int) -> str:
-    """Return the actor name of a region's host."""
+    """Return the Ray actor name of one of a region's shared hosts."""
     return f"{HOST_NAME_PREFIX}{region}:{number}"
 
 

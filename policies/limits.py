@@ -64,7 +64,10 @@ MAX_UNCOMMITTED_CHUNKS = 4096
 FOLLOWER_LOG_READ_BYTES = 4 << 20
 """Size of the log data that one request reads from a follower."""
 LEASE_SECONDS = 2.0
-"""The shortest lease that an operator can set. Heartbeats and failure detection are sized for it."""
+"""The shortest leader lease of a primary that an operator can set.
+
+Heartbeats and failure detection are sized for it.
+"""
 LEASE_CLOCK_DRIFT_SECONDS = 0.2
 """Margin by which a primary treats its lease as shorter than the followers do, to allow for clock drift."""
 HEARTBEAT_SECONDS = 0.3
@@ -99,7 +102,7 @@ MAX_EPOCH_TABLE_ENTRIES = 1000
 
 # Queries
 RESPONSE_GRACE_SECONDS = 0.5
-"""Time that a caller waits beyond a request's deadline, so that the server's own timeout error arrives first."""
+"""Time that a client keeps waiting after a request's timeout, so that the server's own timeout error arrives first."""
 BLOCKING_CALL_GRACE_SECONDS = 5.0
 """Time beyond a query's timeout for which a blocked thread waits for the event loop that runs the query."""
 CONFIRM_SECONDS = 5.0
@@ -204,7 +207,7 @@ CALL_BYTES = 64 << 20
 CALL_OUTPUT_BYTES = 64 << 10
 """Maximum size of the printed output of one call. Further output is discarded."""
 FUNCTION_GROUP_COMMIT_WAIT_SECONDS = 1.0
-"""Time that finished `Database.call` functions wait for a slow function in the same group commit.
+"""Time that users' finished Python functions (`Database.call`) wait for a slow function in the same group commit.
 
 The slow function is then run again in a transaction of its own.
 """
@@ -425,9 +428,12 @@ The archive then restarts from a snapshot of the live database.
 UPLOAD_BACKLOG_RECOUNT_SECONDS = 1.0
 """Interval at which a primary recounts the log data that awaits upload."""
 COLD_COMPRESSION_BLOCK_BYTES = 256 << 10
-"""Size of the log chunks that are compressed together in a segment. A block can always hold one chunk."""
+"""Total size of the log chunks that are compressed as one block of a log segment in cold storage.
+
+A block can always hold one chunk.
+"""
 COLD_SNAPSHOT_CHUNK_BYTES = 4 << 20
-"""Size of the pages of a snapshot that are stored as one object."""
+"""Total size of the database pages of a snapshot that are stored as one object in cold storage."""
 COLD_WAITING_BYTES = 1 << 30
 """Upload backlog above which a database refuses writes with `Overloaded`."""
 MIN_LOG_BYTES_BEFORE_SNAPSHOT = 16 << 20
@@ -451,7 +457,7 @@ It doubles for each further retry.
 MAX_HUNG_OBJECT_STORE_CALLS = 16
 """Maximum number of object store calls that have timed out but not returned. At this number, new calls are refused."""
 RESTORE_PREFETCH_OBJECTS = 4
-"""Number of objects that a restore downloads ahead."""
+"""Number of objects that a restore downloads from cold storage before it needs them."""
 COLD_RETRY_SECONDS = 1.0
 """Pause before the first retry of failed work on cold storage."""
 COLD_LONGEST_RETRY_SECONDS = 60.0
@@ -486,7 +492,7 @@ The lost log may have used them.
 UNUSED_FORK_FILE_EXPIRY_SECONDS = 600.0
 """Time after which a database file that was cloned for a fork is deleted, unless the fork's primary has opened it."""
 RECOVERY_TIMEOUT_SECONDS = 3600.0
-"""Time that a recovery waits for the catalogue, and for the recovery point of each database in it."""
+"""Time that a recovery from cold storage waits for the catalogue, and for the recovery point of each database."""
 COLD_CLOCK_SKEW_SECONDS = 3600.0
 """Maximum difference between the object store's clock and the local one. Beyond it, nothing is deleted."""
 COLD_TEMP_FILE_EXPIRY_SECONDS = 3600.0
@@ -502,7 +508,7 @@ COLD_CACHE_BYTES = 10 << 30
 
 # Monitoring and cancellation
 MAX_KEPT_CANCELLED_QUERY_IDS = 1000
-"""Number of recently cancelled queries that a process remembers, in case they arrive there later."""
+"""Number of cancelled query ids that a process remembers, in case a query arrives after its cancellation."""
 LONG_QUERY_SECONDS = 1.0
 """Run time after which a query is cancelled if its Python caller was interrupted or its HTTP client disconnected."""
 MAX_STATEMENTS_IN_STATS = 1000
@@ -522,7 +528,7 @@ HANDSHAKE_FRAME_BYTES = 4096
 HANDSHAKE_TIMEOUT_SECONDS = 5.0
 """Time that a new connection has to complete its handshake."""
 MAX_PENDING_HANDSHAKES = 128
-"""Maximum number of a server's connections that are still in the handshake. Further ones are closed at once."""
+"""Maximum number of a server's connections that are still in the handshake. Further connections are closed at once."""
 MAX_REQUESTS_PER_CONNECTION = 8192
 """Maximum number of requests in flight in one direction of a connection."""
 WRITE_BUFFER_BYTES = 1 << 20
@@ -536,7 +542,7 @@ ACTOR_LOOKUP_RETRY_SECONDS = 0.1
 SPARE_WORKER_REQUEST_INTERVAL_SECONDS = 1.0
 """Minimum interval at which the actors of a node ask Ray for a spare worker process."""
 PRIMARY_OPEN_WAIT_SECONDS = 1.0
-"""Time that a query waits for a primary that is about to open."""
+"""Time that a query waits for a starting primary to open its database."""
 TCP_TIMEOUT_SECONDS = 30
 """Time without a TCP acknowledgement from the other machine after which a connection is closed."""
 CONNECT_TIMEOUT_SECONDS = 3.0
@@ -548,7 +554,7 @@ STATUS_TIMEOUT_SECONDS = 5.0
 BOOTSTRAP_WAIT_SECONDS = 300.0
 """Time that a process waits while another process bootstraps the system."""
 ACTOR_START_TIMEOUT_SECONDS = 60.0
-"""Time within which an actor is expected to be up."""
+"""Time that a new Ray actor has to start and respond."""
 PROCESS_START_TIMEOUT_SECONDS = 300.0
 """Time that a Ray node, or an actor's process, has to start on a busy machine."""
 CATALOGUE_PAGE_ROWS = 10_000
@@ -562,7 +568,7 @@ HIBERNATE_SECONDS = 600.0
 AUDIT_INTERVAL_SECONDS = 60.0
 """Pause between two passes of the registry's audit, which checks that followers hold the hibernating databases."""
 DATABASES_PER_AUDIT_REQUEST = 10_000
-"""Maximum number of databases that one audit request asks a follower about."""
+"""Maximum number of hibernating databases whose logs the registry checks with one request to a follower."""
 MIN_AWAKE_SECONDS = 5.0
 """Minimum time for which a database stays awake after a wake."""
 REHIBERNATE_AFTER_REPAIR_SECONDS = 60.0
@@ -604,7 +610,7 @@ CONCURRENT_PRIMARY_REPLACEMENTS = 16
 NODE_DISK_SCAN_TIMEOUT_SECONDS = 20.0
 """Time that a node has to report what is on its disk. Otherwise it counts as absent."""
 REGISTRY_WAIT_SECONDS = 1.0
-"""Time that a call waits for the registry before the caller checks whether the registry is alive."""
+"""Time that a call waits for the registry actor's response before the caller checks whether the registry is alive."""
 LIVENESS_CHECK_SECONDS = 2.0
 """Time that an actor has to respond to a liveness check. A registry that does not, and holds no lease, may be hung."""
 EXTRA_FOLLOWER_START_DELAY_SECONDS = 60.0
@@ -612,7 +618,7 @@ EXTRA_FOLLOWER_START_DELAY_SECONDS = 60.0
 CONCURRENT_RECONCILIATIONS = 16
 """Maximum number of databases that the registry reconciles in the background, or recovers, at a time."""
 REGISTRY_MAINTENANCE_INTERVAL_SECONDS = 3.0
-"""Interval at which the registry checks for new nodes, and that the routing actor has the routing table."""
+"""Interval at which the registry looks for new Ray nodes, and verifies that the routing actor has the routing table."""
 HEALTH_POLL_SECONDS = 2.0
 """Approximate interval at which the routing actor polls each primary and replica."""
 HEALTH_POLL_PAUSE_PER_ACTOR_SECONDS = 0.02
@@ -632,7 +638,7 @@ DRAINED_NODE_RECHECK_SECONDS = 10.0
 DRAIN_TRANSACTION_SECONDS = 10.0
 """Time that open transactions and cursors have to finish before their primary leaves a draining node."""
 DRAIN_PREFETCH_SECONDS = 3600.0
-"""Time that a drain waits for a database to be downloaded to its primary's next node."""
+"""Time that the drain of a Ray node waits for a database to be downloaded to the node to which its primary moves."""
 DRAIN_WAIT_SECONDS = 600.0
 """Default time that `raylite drain` waits. The drain continues afterwards."""
 

@@ -21,7 +21,7 @@ _SQLITE_VALUE_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes
 
 
 def check_value_types(rows: Iterable[Iterable[object]]) -> None:
-    """Raise TypeError if a value has a type that SQLite does not support."""
+    """Raise TypeError if any value in these rows has a type that SQLite does not support."""
     if not _SQLITE_VALUE_TYPES.issuperset(map(type, chain.from_iterable(rows))):
         raise TypeError("a value has a type that SQLite does not support")
 
@@ -71,7 +71,7 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
         rows: For MANY, the parameters of each run.
         batch_bytes: For RUN, the size after which the rest of a read's rows go to a cursor. 0 asks for all rows.
         raw_text: Return each TEXT value with one character for each of its bytes, which need not be valid UTF-8.
-        is_own: See `InternalSqlText`.
+        is_own: Whether raylite wrote the SQL for its own use. See `InternalSqlText`.
         tables: For RUN, tables whose rows follow those of the SELECT, from the same state. An empty row precedes
             each table. Unlike the parts of a compound SELECT, the tables can have any numbers of columns.
     """
@@ -217,16 +217,22 @@ Nothing was applied, and the client resends the query as a write.
 """
 
 IDEMPOTENCY_KEY_BYTES: Final = 16
-"""The size of a write's idempotency key."""
+"""The size in bytes of a write's idempotency key."""
 
 
 def error_to_failure(error: errors.Error, bookmark: str = "") -> Failure:
-    """Return an error in its wire form. `bookmark` names the newest entry that the query may have seen, or is ""."""
+    """Convert an exception to the `Failure` response that is sent to the client.
+
+    `bookmark` names the newest log entry that the query may have seen, or is "".
+    """
     return Failure(*errors.encode(error), bookmark)
 
 
 def error_from_failure(failure: Failure) -> errors.Error:
-    """Return the error that a `Failure` carries, or a plain `Error` with all fields if they do not fit its class."""
+    """Convert a `Failure` response back to an exception.
+
+    If the fields do not fit the named error class, the result is a plain `Error` with all the fields.
+    """
     try:
         return errors.decode(failure.error, failure.fields)
     except TypeError:

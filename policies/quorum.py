@@ -55,5 +55,8 @@ def has_quorum_without(members: Members, without: Iterable[Member]) -> bool:
 
 
 def agreed(members: Members, value: Callable[[Member], float]) -> float:
-    """Return the highest `value` that a majority of every member set has reached, as for Raft's commit index."""
+    """Return the highest value that a quorum of followers has reached, as Raft computes its commit index.
+
+    `value` gives each follower's value. A quorum is a majority of every member set.
+    """
     return min(sorted(map(value, part), reverse=True)[len(part) // 2] for part in members.voting_sets)

@@ -110,7 +110,7 @@ class Regions(msgspec.Struct, frozen=True):
         return BASE_ROUND_TRIP_MS + ROUND_TRIP_MS_PER_KM * distance if distance else distance
 
     def nearest(self, region: str, among: Iterable[str]) -> str | None:
-        """Return the region of `among` that is nearest to `region`, or None if no distance is known."""
+        """Return the region in the list `among` that is nearest to `region`, or None if no distance is known."""
         known = [(distance, one) for one in among if (distance := self.distance_km(region, one)) is not None]
         return min(known)[1] if known else None
 

@@ -32,7 +32,9 @@ class SessionState(msgspec.Struct, frozen=True):
     always_primary: bool = False
 
     def advance_bookmark(self, text: str) -> SessionState:
-        """Return the session's state after a response or error that carried this bookmark. "" changes nothing.
+        """Return the session's state after a response or error that carried this bookmark.
+
+        An empty bookmark changes nothing.
 
         Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
         """

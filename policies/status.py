@@ -53,7 +53,10 @@ class StatementTotals(msgspec.Struct):
 
 
 class QueryInFlight(msgspec.Struct, frozen=True):
-    """A query that an actor has received and not yet answered. `number` is `Query.number`, and `seconds` is its age."""
+    """A query that an actor has received and not yet answered.
+
+    `seconds` is its age, and `query_id` is `Query.number`.
+    """
 
     query_id: int
     actor: str
@@ -184,7 +187,7 @@ class SystemOverview(msgspec.Struct, frozen=True):
             any database's quorum.
         hibernating_database_count: The number of hibernating databases. Their members are taken from the catalogue.
         followers_share_nodes: Whether some database's followers share a node although less used nodes could replace
-            them. See `Registry.crowded`.
+            them. See `placement.followers.crowded`.
         hosted_database_count: The number of awake databases whose primaries run in hosts.
         drains: The nodes that raylite is leaving.
     """

@@ -154,7 +154,10 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 def checked_hibernate_seconds(seconds: float) -> float:
-    """Validate and return a user's idle time for hibernation: 0, or at least a second. Raises `ParameterError`."""
+    """Validate and return the idle seconds after which a database hibernates: 0, or at least 1.
+
+    Raises `ParameterError`.
+    """
     if seconds == 0 or 1 <= seconds < float("inf"):
         return seconds
     raise ParameterError(
@@ -164,7 +167,9 @@ def checked_hibernate_seconds(seconds: float) -> float:
 
 
 def checked_retention(days: float) -> float:
-    """Validate a user's retention in days, and return it in seconds. 0 means keep the previous setting.
+    """Validate the number of days of history to keep for time travel, and return it in seconds.
+
+    0 means keep the previous setting.
 
     Raises `ParameterError`.
     """

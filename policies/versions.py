@@ -15,7 +15,10 @@ Raise it whenever the previous release could misread anything that this one stor
 """
 
 PROTOCOL_VERSION: Final = 7
-"""The version of the messages and actor calls between processes. All processes of a cluster must have the same."""
+"""The version of the messages and actor calls between processes.
+
+All processes of a cluster must use the same version.
+"""
 
 
 def check_stored_version(what: str, found: int, newest: int) -> None:

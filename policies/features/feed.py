@@ -19,16 +19,16 @@ FEED_TABLE_PREFIX: Final = "sqlite_raylite_"
 CHANGES_TABLE: Final = f"{FEED_TABLE_PREFIX}changes"
 SETTINGS_TABLE: Final = f"{FEED_TABLE_PREFIX}feed"
 ALTER_FEED_SQL: Final = "ALTER CHANGE FEED ?"
-"""The pseudo-SQL statement that changes the change feed's settings. Its parameter is an `FeedSettingsChange`.
+"""The pseudo-SQL statement that changes the change feed's settings. Its parameter is a `FeedSettingsChange`.
 
 The primary's writer handles the statement itself, and never passes it to SQLite.
 """
 
 TRANSACTION_ID_BYTES: Final = 8
 ROW_OVERHEAD_BYTES: Final = 32
-"""The bytes that each row of the change feed's table counts for, in addition to the size of its body.
+"""The fixed overhead in bytes that is added to the size of each row of the change feed's table.
 
-A row advances the feed's position by the sum of both.
+A row advances the feed's position by the size of its body plus this overhead.
 """
 END_OF_RECORD_COUNT: Final = 0xFFFFFFFF
 """The value of `FeedCursor.changes_consumed` which means that all changes of the cursor's feed record have been read.
@@ -121,7 +121,7 @@ class FeedCursor(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: object) -> FeedCursor:
-        """Return the cursor with this text. Raise `ChangeCursorError` if it is not a cursor."""
+        """Parse the text form of a change feed cursor. Raise `ChangeCursorError` if it is malformed."""
         match = _CURSOR_PATTERN.fullmatch(text) if isinstance(text, str) else None
         if match is None:
             raise ChangeCursorError(

@@ -21,7 +21,7 @@ STAGING_TABLE_COLUMNS_SQL: Final = (
     "chunk BLOB, PRIMARY KEY (attempt, number))"
 )
 STAGING_COMMITTED_MARKER: Final = "committed"
-"""The value in a staging table's `attempt` column that marks the table's chunks as loaded."""
+"""The `attempt` value which marks that the rows in a Ray Data staging table were loaded into the target table."""
 
 
 class ColumnType(enum.StrEnum):

@@ -17,11 +17,11 @@ from raylite.policies.cursor import CursorBatch, CursorRequest
 from raylite.policies.query import Rows
 
 UNNAMED_FILE_LABEL: Final = "the SQL file"
-"""What error messages call a file that has no name of its own."""
+"""The label that error messages use for an imported file that has no name."""
 
 
 class TransferFormat(enum.StrEnum):
-    """The format of a transferred file: SQL as UTF-8 text, a SQLite database, or rows as described in `table_load`."""
+    """The format of an imported or exported file: SQL text in UTF-8, a SQLite database, or rows for one table."""
 
     SQL = "sql"
     SQLITE = "sqlite"
@@ -62,7 +62,10 @@ class OpenImport(_Message, frozen=True):
 
 
 class WriteImport(_Message, frozen=True):
-    """A part of an uploaded file at `offset`. Parts may arrive in any order. The response is empty."""
+    """A request to store a part of an import's file at `offset`.
+
+    Parts may arrive in any order. The response is empty.
+    """
 
     transfer_id: str
     offset: int

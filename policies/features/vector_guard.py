@@ -29,7 +29,10 @@ _MAX_NAME_CHARACTERS_IN_ERROR: Final = 80
 
 
 def check_vector_object_access(sql: str, *, readonly: bool) -> None:
-    """Raise `NotAllowed` if a statement changes or builds on a vector index's objects, or queries its vec1 table."""
+    """Raise `NotAllowed` if a user's statement changes or builds on a vector index's internal tables or triggers.
+
+    This covers all of the index's schema objects. A query of its vec1 virtual table is rejected too.
+    """
     word = first_word(sql)
     if (readonly and word == "PRAGMA") or creates_index_requests_table(sql):
         return
@@ -63,7 +66,10 @@ def vector_object_names_in(sql: str) -> Iterator[str]:
 
 
 def creates_index_requests_table(sql: str) -> bool:
-    """Return whether the SQL creates the table of index requests, in raylite's spelling or as SQLite stores it."""
+    """Return whether the SQL creates raylite's internal table of requests to create or drop vector indexes.
+
+    It matches the statement both as raylite writes it and as SQLite stores it in the schema.
+    """
     text = sql.strip().removesuffix(";")
     return text in (CREATE_REQUESTS_TABLE_SQL, CREATE_REQUESTS_TABLE_SQL.replace(" IF NOT EXISTS", ""))
 

@@ -11,7 +11,7 @@ from raylite.policies import limits
 VECTOR_OBJECT_PREFIX: Final = "_raylite_vector_"
 """The name prefix of every table, index and trigger that belongs to a vector index."""
 EXCLUDE_VECTOR_OBJECTS_SQL: Final = f"name NOT GLOB '{VECTOR_OBJECT_PREFIX}*'"
-"""An SQL condition that leaves the tables, indexes and triggers of vector indexes out of a list."""
+"""An SQL condition that leaves the tables, indexes and triggers of vector indexes out of a listing of the schema."""
 INDEX_REQUESTS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}requests"
 CREATE_REQUESTS_TABLE_SQL: Final = (
     f"CREATE TABLE IF NOT EXISTS {INDEX_REQUESTS_TABLE} (table_name TEXT "

@@ -14,6 +14,6 @@ DIGEST_BYTES: Final = 16
 
 
 def results_digest(results: Sequence[Rows]) -> bytes:
-    """Return a digest of the column names and rows. It tells 1 from 1.0, and ignores the metadata."""
+    """Return a hash of a query's column names and rows. It distinguishes 1 from 1.0, and ignores the statistics."""
     encoded = msgspec.msgpack.encode([(one.columns, one.rows) for one in results])
     return blake2b(encoded, digest_size=DIGEST_BYTES).digest()

@@ -1,4 +1,4 @@
-"""Finds the node that a user names for a drain, and whether raylite can leave it (docs/operations/draining.md)."""
+"""Finds the Ray node to drain, and checks that another usable node remains (docs/operations/draining.md)."""
 
 from __future__ import annotations
 

@@ -79,7 +79,9 @@ def choose_followers(
 def crowded(
     database_id: str, sites: Sequence[FollowerLocation], members: Collection[str], near: str, regions: Regions
 ) -> tuple[str, ...]:
-    """Return a database's followers that share a node, and that followers on less used nodes could replace.
+    """Return the followers of a database that should be replaced to spread its members more evenly over nodes.
+
+    These followers share a node, and followers on less used nodes could replace them.
 
     If they are replaced in this order with the choices of `choose_followers`, no node has two members more than
     another. `sites` holds all followers. If a member is not among them, nothing moves, because the missing member must

@@ -54,9 +54,10 @@ def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
 
 
 def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
-    """Return the host for a waking database, as `choose_host` does, but skip hosts much fuller than the emptiest.
+    """Return a shared host for a database that wakes from hibernation. Skip hosts much fuller than the emptiest.
 
-    This overrides the preference for `node`, so that the hosts of a new node get databases too.
+    Otherwise the choice is that of `choose_host`. Skipping overrides the preference for `node`, so that the hosts of a
+    new node get databases too.
     """
     with_free_slot = [host for host in hosts if host.guests < host.capacity]
     fewest = min((host.guests for host in with_free_slot), default=0)
@@ -67,7 +68,7 @@ def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
 
 
 def needs_another_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
-    """Return whether a region should start another host. For a replica, it should only if every host is full."""
+    """Return whether a region should start another shared host. A replica justifies one only if every host is full."""
     if not for_primary:
         return all(host.guests >= host.capacity > 0 for host in hosts)
     return all(

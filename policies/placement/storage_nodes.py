@@ -128,8 +128,8 @@ def updated_node_goal(
 def serving_nodes(nodes: Sequence[Node], held: Collection[str], *, labelled: bool = False) -> list[Node]:
     """Return the nodes on which new primaries, replicas, hosts and control actors may start.
 
-    These are the most suitable held nodes of each region. If raylite has no such node, the result is the one node that
-    it would take next, or else the held nodes that it should leave.
+    These are each region's most suitable nodes among those that run a follower (`held`). If raylite has no such node,
+    the result is the one node that it would take next, or else the held nodes that it should leave.
     """
     kept = _usable_follower_nodes(nodes, held)
     regions = dict.fromkeys(node.region for node in kept)

@@ -12,7 +12,7 @@ _DATA_STATEMENT_KEYWORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELE
 
 
 def without_literals(sql: str) -> str:
-    """Return the text with `?` in place of each string, blob and number."""
+    """Return the SQL with `?` in place of each string, blob and number."""
     kept: list[str] = []
     offset = 0
     for _, text, start in tokens_of_kinds(sql, TokenKind.STRING, TokenKind.BLOB, TokenKind.NUMBER):

@@ -39,7 +39,8 @@ def looks_like_read(query: Query) -> bool:
 class FastStatementCache:
     """Remembers which statements were fast when they last ran. Bounded and thread-safe.
 
-    A statement that has not run yet takes the hint of its fingerprint.
+    A statement that has not run yet is judged by earlier statements that differ from it only in their literals (its
+    fingerprint).
 
     Args:
         capacity: The number of SQL texts and fingerprints to remember.
@@ -72,7 +73,7 @@ class FastStatementCache:
                 )
 
     def mark_slow(self, statements: Sequence[Statement]) -> None:
-        """Treat the statements and their fingerprints as slow until a fast run is recorded."""
+        """Treat these statements, and those that differ only in literals, as slow until a fast run is recorded."""
         for statement in statements:
             self._store_hint(statement.sql, fast=False)
 

@@ -23,7 +23,7 @@ from raylite.policies.sql.tokens import (
 
 EXPORT_START_MARK: Final = "/* raylite export: incomplete without its end mark */"
 EXPORT_END_MARK: Final = "/* end of raylite export */"
-"""The first and the last line of a SQL export. They are comments, so other programs ignore them."""
+"""The last line of a SQL export. Like the first, `EXPORT_START_MARK`, it is a comment that other programs ignore."""
 
 _EXPORT_MARK_PATTERN: Final = re.compile(f"{re.escape(EXPORT_START_MARK)}|{re.escape(EXPORT_END_MARK)}")
 _READ_BLOCK_BYTES: Final = 256 << 10
@@ -69,7 +69,7 @@ class FileStatement(msgspec.Struct, frozen=True):
 
 
 def statements(sql: str) -> Iterator[str]:
-    """Yield each statement of the text. Empty statements are left out."""
+    """Split SQL text into statements, and yield each one. Empty statements are left out."""
     start = 0
     while start < len(sql):
         end = statement_end(sql, start) or len(sql)

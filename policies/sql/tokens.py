@@ -100,7 +100,7 @@ def tokens_of_kinds(sql: str, *kinds: TokenKind) -> Iterator[Token]:
 
 @cache
 def _compile_token_finder(kinds: tuple[TokenKind, ...]) -> re.Pattern[str]:
-    """Compile a pattern that matches up to the next token of `kinds`, with one group for each kind."""
+    """Compile a regex that finds the next SQL token of one of these kinds, with one group for each kind."""
     unwanted = (
         f"(?!{'|'.join(_TOKEN_PATTERNS[kind] for kind in kinds)})(?:{'|'.join(_TOKEN_PATTERNS.values())})"
     )
@@ -139,7 +139,7 @@ def first_word(sql: str) -> str:
 
 
 def _compile_symbol_finder(symbols: str) -> re.Pattern[str]:
-    """Compile a pattern that matches up to the next of `symbols` outside quotes and comments, which is its group 1."""
+    """Compile a regex that finds the next character from `symbols` outside SQL quotes and comments, as group 1."""
     plain = rf"""[^{symbols}'"`\[/-]++"""
     return re.compile(rf"(?>(?:{plain}|{_QUOTED_TEXT}|{_COMMENT_PATTERN}|[/-])*)([{symbols}])")
 

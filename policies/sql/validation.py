@@ -1,7 +1,8 @@
 """Rejects queries that exceed a limit or that SQLite would misread.
 
-A NUL ends SQL text early, and hides the rest of a value from SQLite's text functions. The D1 dialect permits a NUL in a
-value. A lone surrogate has no UTF-8 encoding, and SQLite has no integer above 64 bits. SQLite stores a NaN as NULL.
+A NUL ends SQL text early, and hides the rest of a value from SQLite's text functions. The Cloudflare D1 dialect permits
+a NUL in a value. A lone surrogate has no UTF-8 encoding, and SQLite has no integer above 64 bits. SQLite stores a NaN
+as NULL.
 """
 
 from __future__ import annotations

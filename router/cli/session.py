@@ -113,9 +113,9 @@ class CliSession:
         return background.run(self._fetch_system_status())
 
     def status_with_load_sample(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
-        """Return the system's status, with a sample of the hosted primaries and replicas.
+        """Return the system's status, including the statuses of some primaries and replicas that run in shared hosts.
 
-        The sample has each host's busiest guests that match `pattern`, and those of the databases in `names`.
+        This sample has each host's busiest guests that match `pattern`, and those of the databases in `names`.
         """
         return background.run(self._fetch_status_with_load_sample(pattern, tuple(names)))
 

@@ -41,7 +41,9 @@ def open_handle(runtime: Runtime, entry: DatabaseEntry, region: str) -> AsyncDat
 
 
 class DatabaseAdmin:
-    """Implements `AdminOperations` with calls to the registry and the primary.
+    """Performs a database handle's administrative operations, such as restore and fork (`AdminOperations`).
+
+    It calls the registry and the primary.
 
     Every call compares the database id, because another database may have the handle's name by now.
     """

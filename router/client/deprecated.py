@@ -14,7 +14,9 @@ _CALLER_STACK_LEVEL = 3
 def translate_answer_arguments(
     mode: Mode | None, together: bool | None, after: str, see: Callable[[str], None]
 ) -> Mode:
-    """Handle the deprecated arguments of `Session.answer`, with a warning for each. Return the query's mode.
+    """Translate the deprecated arguments `together` and `after` of a session's raw query method, `Session.answer`.
+
+    Each gives a deprecation warning. Return the query's mode.
 
     `together` selects the mode, and the bookmark `after` is passed to `see`.
     """

@@ -78,7 +78,7 @@ class HandleRouter(Router):
         self._set_transport(_DetachedTransport(self))
 
     async def runtime(self) -> Runtime:
-        """Return the runtime that the router is attached to. Join the system and attach if necessary.
+        """Return the event loop's routes and connections that the router uses. Join the system and attach if necessary.
 
         Raises:
             NotAllowed: This process cannot use the handle's system.

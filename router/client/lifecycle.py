@@ -104,7 +104,7 @@ def init(
 
 
 def _reconnect() -> None:
-    """Return to the system that this process used before `ray.shutdown()`, so that it finds the same databases."""
+    """Reconnect to the raylite system that this process used before `ray.shutdown()`, to find the same databases."""
     # The program may have given the address to `ray.init` only.
     address = backends.ray_backend().previous_cluster_address() or process.init_options.address
     try:
@@ -166,7 +166,7 @@ def clean_up_after_ray_shutdown() -> None:
 
 
 def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: str | None) -> dict[str, Any]:
-    """Return the settings that the caller of `init` or `local` has set."""
+    """Return the settings that were passed to `raylite.init` or `raylite.local`, which override the defaults."""
     overrides: dict[str, Any] = checked_overrides(settings)
     if placement is not None:
         overrides["placement"] = PlacementMode.parse(placement).value
@@ -179,7 +179,10 @@ def join_running_system(data_dir: str | os.PathLike[str] | None = None) -> None:
 
 
 def join_system_of_handle(data_dir: str) -> None:
-    """Join the running system of an unpickled handle. A Ray connection that this process already has may be used."""
+    """Connect this process to the running raylite system that an unpickled database handle belongs to.
+
+    A Ray connection that this process already has may be used.
+    """
     _join_system_at_path(Path(data_dir), use_current=True)
 
 

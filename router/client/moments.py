@@ -12,7 +12,10 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, ParameterError
 
 Moment = str | int | float | datetime
-"""A bookmark, a time as text, a Unix timestamp, or a datetime. A time without a zone is UTC."""
+"""A point in a database's history: a bookmark, a time as text, a Unix timestamp, or a datetime.
+
+A time without a zone is UTC.
+"""
 
 MAX_CLOCK_SKEW_SECONDS: Final = 5.0
 """How far a time may be ahead of this machine's clock and still count as the present."""
@@ -35,7 +38,7 @@ _DATE_FORMATS: Final = (
 
 
 def parse_bookmark_or_none(moment: Moment) -> str | None:
-    """Return the moment as a bookmark, or None if it is not one."""
+    """Parse a user's point in time as a bookmark. Return None if it has another form, such as a timestamp."""
     if isinstance(moment, str):
         try:
             return str(Bookmark.parse(moment.strip()))
@@ -45,7 +48,7 @@ def parse_bookmark_or_none(moment: Moment) -> str | None:
 
 
 def time_us(moment: Moment) -> int:
-    """Return the moment in microseconds since 1970. Raise `ParameterError` if it is not a time."""
+    """Convert a timestamp, datetime or time string to Unix microseconds. Raise `ParameterError` if it is not a time."""
     given: Any = moment
     try:
         if isinstance(moment, str):
@@ -69,7 +72,10 @@ def time_us(moment: Moment) -> int:
 
 
 def _parse_time_text(text: str) -> float | datetime:
-    """Return a timestamp or a time. Raise `ValueError` for a zone such as CST, which has several meanings."""
+    """Parse text as a Unix timestamp or as a date and time.
+
+    Raise `ValueError` for a zone such as CST, which has several meanings.
+    """
     if text.replace(".", "", 1).isdecimal():
         return float(text)
     if ago := _RELATIVE_TIME_PATTERN.fullmatch(text):
@@ -84,7 +90,10 @@ def _parse_time_text(text: str) -> float | datetime:
 
 
 def parse_past_time_us(moment: Moment) -> int:
-    """Return the moment in microseconds since 1970. Raise `ParameterError` if it is not a time, or is in the future."""
+    """Convert a timestamp, datetime or time string to Unix microseconds.
+
+    Raise `ParameterError` if it is not a time, or is in the future.
+    """
     time, now = time_us(moment), wall_us()
     if time > now + MAX_CLOCK_SKEW_SECONDS * 1_000_000:
         raise ParameterError(

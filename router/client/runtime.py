@@ -24,7 +24,7 @@ class DetachableRouter(Protocol):
 
 
 class Runtime:
-    """One event loop's routing table and connections.
+    """The client's routing table and connections to actors, which all database handles on one event loop share.
 
     Args:
         settings: The system's settings.
@@ -76,7 +76,9 @@ class Runtime:
         self._closing = asyncio.create_task(self.close())
 
     async def close_when_loop_ends(self, forget: Callable[[], object]) -> None:
-        """Arrange to call `forget` and close when the running loop ends. The handles can then move to another loop.
+        """Arrange to close these connections, and to call the callback `forget`, when the running event loop ends.
+
+        The database handles can then move to another loop.
 
         asyncio has no hook for the end of a loop, but `asyncio.run` closes asynchronous generators. It does so after
         it has cancelled all tasks, so their cleanup code can still run queries.

@@ -74,9 +74,9 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         self.printer.finish()
 
     def run_file(self, path: Path) -> None:
-        """Run a SQL file in one transaction.
+        """Run the statements of a SQL file in one transaction.
 
-        A short file that only reads runs without one, and its rows are streamed.
+        A short file that only reads runs without a transaction, and its rows are streamed.
         """
         sql = _read_small_sql_file(path)
         statements = list(split(sql))

@@ -1,4 +1,4 @@
-"""Print the results of `raylite execute`: rows in one of the renderer's modes, or one JSON document as in D1."""
+"""Print the results of `raylite execute`: rows as a table, CSV or similar, or JSON in Cloudflare D1's format."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class ResultPrinter:
         self._json_results: list[dict[str, object]] = []
 
     def add_result(self, result: Result | RowStream) -> None:
-        """Print a statement's rows, or keep them for the JSON document. A stream is closed afterwards."""
+        """Print a statement's rows, or keep them for the final JSON output. A streamed result is closed afterwards."""
         self.statement_count += 1
         self.changed_row_count += result.meta.changes
         self._last_statement_meta = result.meta

@@ -162,7 +162,7 @@ def up(
 
 
 def _report_cold_storage_problems(problems: list[str], given: str) -> None:
-    """Fail if nodes cannot use the cold storage that `--cold` named. Without the option, only print a warning."""
+    """Report nodes that cannot use cold storage: as an error if the user passed `--cold`, otherwise as a warning."""
     if not problems:
         return
     text = (
@@ -207,7 +207,7 @@ def _cluster_details(path: Path, found: ClusterFile | None, *, started: bool) ->
 def recover(
     data_dir: Path | None, regions: str, cold: str, discarded: str, *, wan: bool, retention: float = 0.0
 ) -> RecoveredSystem:
-    """Start a system like `up`, but rebuild it from cold storage alone.
+    """Start a raylite system as `raylite up` does, but rebuild its databases from cold storage alone.
 
     Return the point up to which each database was recovered, even if the recovered system is already running.
     """
@@ -364,7 +364,9 @@ def _stop_head_and_remove_cluster_file(path: Path, cluster: ClusterFile) -> list
 def _run_in_cluster(
     path: Path, enter: Callable[[], ClusterFile], work: Callable[[DataDirectory], T]
 ) -> tuple[str, T]:
-    """Lock the data directory, join the cluster that `enter` returns, run `work`, and record the cluster's address.
+    """Run the function `work` while connected to a Ray cluster, with the data directory locked.
+
+    The cluster is the one that `enter` returns, and its address is recorded.
 
     Return the resolved address, which differs from a given "auto", and the result of `work`.
     """

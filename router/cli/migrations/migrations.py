@@ -68,7 +68,7 @@ _READ_CHECKSUMS_SQL: Final = InternalSqlText(
 The join leaves out a migration whose row was deleted, even if wrangler has applied the migration again.
 """
 _BOOKKEEPING_STATEMENT_COUNT: Final = 4
-"""The number of statements that `_write_staged_file` puts before a migration's SQL, to record it as applied."""
+"""The number of statements that raylite puts before a migration's SQL, to record the migration as applied."""
 _MAX_BATCHED_MIGRATION_BYTES: Final = 64 << 10
 """The size of the largest migration that is kept in memory and sent as a batch."""
 _BATCH_TIMEOUT_SECONDS: Final = 5.0
@@ -145,7 +145,7 @@ async def find_pending_migrations(database: AsyncDatabase, folder: Path) -> list
 async def select_pending(
     database: AsyncDatabase, found: Sequence[Migration]
 ) -> tuple[list[Migration], list[str]]:
-    """Return the migrations in `found` that the database lacks, and a warning for each skipped file."""
+    """Return those of the given migrations that the database lacks, and a warning for each skipped file."""
     applied = await _fetch_applied_names(database)
     names = {one.name for one in found}
     known = applied | names
@@ -211,7 +211,7 @@ async def apply(
 
 
 def stage_migration_files(found: Sequence[Migration], folder: Path) -> list[Migration]:
-    """Check migrations and copy them into `folder` for `apply_staged`, so that every database gets the same SQL.
+    """Validate migration files and copy them into `folder`, so that every database of a rollout gets the same SQL.
 
     Raises:
         ParameterError: A file cannot be read, or is not valid SQL text.
@@ -294,7 +294,7 @@ async def _apply_as_import(
 
 
 async def _fetch_applied_names(database: AsyncDatabase) -> frozenset[str]:
-    """Return the names of the applied migrations, as the primary has them."""
+    """Read the names of the applied migrations from the database's primary."""
     try:
         rows = await database.prepare(InternalSqlText(f'SELECT name FROM "{MIGRATIONS_TABLE}"')).raw()
     except StatementError as error:
@@ -335,7 +335,7 @@ def _is_top_level_sql_file(name: str) -> bool:
 
 
 def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str | None:
-    """Return why a SQL file that the migrations table does not list must still not be applied, or None.
+    """Return the reason to skip a migration file that is not recorded as applied, or None if it should be applied.
 
     raylite 0.1, like wrangler by default, sees only plain `NAME.sql` files. A user may therefore have applied any other
     file as a copy, or by hand.

@@ -63,7 +63,7 @@ def label_for_json_key(key: str) -> str:
 
 
 def format_readable(value: object) -> str:
-    """Format a value for people to read."""
+    """Format a field's value as text for a table or report, as opposed to JSON output."""
     match value:
         case None:
             return ""

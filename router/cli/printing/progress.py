@@ -33,7 +33,7 @@ _CONSOLE_WIDTH_IN_PIPE: Final = 1 << 20
 class _PlainTextConsole(Console):
     """A console that prints strings as plain text, and neither wraps nor shortens them in a pipe.
 
-    A `Text` bypasses the escaping, so escape its content when you create it.
+    A Rich `Text` object bypasses the escaping of control characters, so escape its content when you create it.
     """
 
     def __init__(self, *, stderr: bool) -> None:

@@ -26,7 +26,10 @@ def count_with_noun(number: int, noun: str, plural: str = "") -> str:
 
 
 def printable_line(text: str) -> str:
-    """Return a client's text on one line, with control characters escaped so that a terminal does not obey them."""
+    """Return text that a client sent, such as SQL, on one line.
+
+    Control characters are escaped, so that a terminal does not obey them.
+    """
     line = " ".join(text.split())
     return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in line)
 

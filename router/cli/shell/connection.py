@@ -22,7 +22,7 @@ _COMMIT_KEYWORDS: Final = frozenset({"COMMIT", "END", "RELEASE"})
 
 
 class TransactionState(enum.Enum):
-    """Whether statements are committed one by one, belong to a transaction, or fail until ROLLBACK."""
+    """The state of the shell's transaction: none (autocommit), open, or lost, when statements fail until ROLLBACK."""
 
     NONE = enum.auto()
     OPEN = enum.auto()
@@ -133,9 +133,9 @@ class ShellConnection:
 
     @contextmanager
     def record_outcome_on_interrupt(self, outcome: InterruptOutcome) -> Generator[None]:
-        """If Ctrl-C interrupts the `with` block, remember `outcome` as what happened to the interrupted statement.
+        """If Ctrl-C interrupts the `with` block, record what to tell the user about the statement, such as "cancelled".
 
-        `await_cancellation` reports it later.
+        `await_cancellation` reports this `outcome` later.
         """
         self._session_query_sender.abandoned = None
         try:

@@ -109,7 +109,7 @@ def find_command(name: str) -> DotCommand:
 
 
 def run(shell: ShellState, line: str) -> None:
-    """Run a line that starts with a dot. Arguments are quoted as in a POSIX shell, and a final `;` is ignored."""
+    """Run a dot command, such as `.tables`. Arguments are quoted as in a POSIX shell, and a final `;` is ignored."""
     try:
         name, *arguments = shlex.split(line.removesuffix(";"))
     except ValueError:

@@ -1,4 +1,4 @@
-"""The shell's history, in a file that only its owner can read. Each line of the file is one entry in JSON."""
+"""The shell's history, in a file that only its owner can read. Each line of the file is one input, encoded as JSON."""
 
 from __future__ import annotations
 

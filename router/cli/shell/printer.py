@@ -72,7 +72,7 @@ class Printer:
                 previous.close()
 
     def end_one_time_redirect(self) -> None:
-        """Switch back to standard output if the file of `.once` has received its result."""
+        """Switch back to standard output once the one result that `.once` redirects to a file has been written."""
         if self._is_one_time_redirect and self._has_printed_since_redirect:
             self.redirect_output(None)
 

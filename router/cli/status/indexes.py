@@ -36,7 +36,7 @@ class _IndexProbeModule:
     def Create(
         self, _connection: object, _module: str, _database: str, name: str, *columns: str
     ) -> tuple[str, Any]:
-        """Declare a virtual table with these columns. SQLite calls this method."""
+        """Create a virtual table that stands in for a real table during query planning. SQLite calls this method."""
         return f"CREATE TABLE x({', '.join(columns)})", _IndexProbeVirtualTable(
             self, name, [one[1:-1] for one in columns]
         )

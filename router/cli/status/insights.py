@@ -29,7 +29,7 @@ _SCHEMA_SQL: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL 
 
 
 class QueryInsight(StatementTotals):
-    """The statistics of one query.
+    """One row of `raylite insights`: a SQL statement's execution statistics, its table scans and a suggested index.
 
     Attributes:
         scans: The steps of the query plan that read a whole table.

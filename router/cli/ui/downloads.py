@@ -75,7 +75,7 @@ def _read_chunks(file: BinaryIO) -> Iterator[bytes]:
 
 
 def write_rows(path: Path, form: str, columns: Sequence[str], batches: Iterable[Rows]) -> None:
-    """Write rows in one of `FORMATS`, as `raylite export` does."""
+    """Write rows to a file in a download format such as CSV, as `raylite export` does."""
     with path.open("wb") as file:
         if form == SPREADSHEET_FORMAT:
             file.write(codecs.BOM_UTF8)

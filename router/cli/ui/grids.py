@@ -42,13 +42,13 @@ _DATA_COLUMN_OPTIONS: Final = {
 
 
 def text_column(field: str, title: str, **options: object) -> dict[str, object]:
-    """Define a column of a `Grid` that wraps long text and shares the spare width."""
+    """Return the AG Grid definition of a text column, which wraps long text and widens to fill the grid."""
     wrapping = {"wrapText": True, "autoHeight": True, "cellClass": "cell-wrapped", "flex": 1, "minWidth": 110}
     return {"field": field, "headerName": title, **wrapping, **options}
 
 
 def number_column(field: str, title: str) -> dict[str, object]:
-    """Define a column of a `Grid` that is as wide as its title."""
+    """Return the AG Grid definition of a numeric column that is as wide as its title."""
     shown = "p => p.value?.toLocaleString('en-US') ?? ''"
     width = max(100, 7 * len(title) + 50)
     return {

@@ -126,7 +126,7 @@ class SystemMonitor:
         return DatabaseListing(rows, entries[-1].name if has_more else "")
 
     def primary_and_replica_statuses(self, database: str) -> list[ActorStatus]:
-        """Return the last status of a database's primary and replicas, and include them in the next samples."""
+        """Return the last polled status of a database's primary and replicas, and make later polls include them."""
         if database not in self._recently_viewed_databases:
             self._recently_viewed_databases.append(database)
         guests = (one for some in self.status.guests.values() for one in some)

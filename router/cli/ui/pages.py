@@ -241,7 +241,7 @@ ACTOR_GRID_COLUMNS: Final = (
 def _add_tabs(
     header: ui.header, panels: Mapping[str, ui.column], makers: Mapping[str, Callable[[], _Tab]]
 ) -> None:
-    """Show one panel at a time. A tab is built when it first opens, so a closed tab runs no query."""
+    """Add a tab bar and its panels to the page. A tab is built when it first opens, so a closed tab runs no query."""
     built: dict[str, _Tab] = {}
 
     async def open_tab() -> None:

@@ -16,7 +16,7 @@ from raylite.policies.errors import Error
 T = TypeVar("T")
 GRAY: Final = "#8888"
 INPUT_FIELD_PROPS: Final = "dense outlined options-dense"
-"""The Quasar props of input fields."""
+"""The style properties of the web UI's input fields, in the syntax of Quasar, the component library of NiceGUI."""
 
 
 def add_page_frame(name: str) -> ui.header:

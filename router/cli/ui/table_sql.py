@@ -71,7 +71,7 @@ class Column:
 
 
 class SortOrder(NamedTuple):
-    """The position of the column by which rows are sorted, and the direction."""
+    """How the table browser sorts rows: the index of the sort column, and the direction."""
 
     column: int
     descending: bool = False

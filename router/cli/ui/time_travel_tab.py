@@ -28,7 +28,10 @@ from raylite.router.client.sync import Database
 
 
 class TimeTravelTab:
-    """The tab that compares, forks or restores the state named in its text field. The slider only fills that field."""
+    """The web UI tab that compares, forks or restores an earlier state of a database.
+
+    The user enters a time or bookmark in a text field. The time slider only fills that field.
+    """
 
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._undo_bookmark = database, ""
