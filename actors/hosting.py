@@ -23,7 +23,7 @@ class ProcessContext:
         host: The host, or None in a dedicated actor.
         sql_resources: The threads, memory, admission and child processes for SQL.
         functions: The processes that run the functions of `Database.call`.
-        live_query_budget: The limit on the load that live queries cause.
+        live_query_budget: The limit on the CPU time of live queries.
     """
 
     host: ActorService | None

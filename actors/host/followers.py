@@ -30,9 +30,9 @@ MAX_UNANSWERED_PINGS: Final = 16
 FOLLOWER_LIST_REFRESH_SECONDS: Final = 10.0
 """Interval at which the primaries are asked which followers they use."""
 LOG_CHECK_INTERVAL_SECONDS: Final = 60.0
-"""Interval between requests that ask a follower which logs it lacks, or between attempts to replace it."""
+"""Interval at which a host asks a follower which databases' logs it lacks, or tries again to replace it."""
 PAUSE_BETWEEN_REPAIRS_SECONDS: Final = 0.02
-"""Pause between the repairs that two primaries start for one follower, so that repairs do not delay queries."""
+"""Pause between two primaries' starts of log repair on one follower, so that repairs do not delay queries."""
 
 PrimariesGetter = Callable[[], Iterable[Primary]]
 
@@ -70,7 +70,10 @@ class FollowerMonitor:
 
 
 class _FollowerHeartbeat:
-    """Pings one follower. Has the primaries repair its logs when it returns, or replace it if it stays silent."""
+    """Pings one follower for all primaries of a host.
+
+    The primaries repair the follower's logs when it responds again, or replace the follower if it stays silent.
+    """
 
     def __init__(self, host: ActorService, name: str, primaries: PrimariesGetter) -> None:
         self._follower_name, self._get_primaries = name, primaries

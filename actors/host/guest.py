@@ -26,7 +26,7 @@ class GuestState(enum.IntEnum):
     """The guest is assigned to the host, and has not started."""
     RUNNING = enum.auto()
     STOPPING = enum.auto()
-    """The guest is fenced, and its threads may still use its files."""
+    """The guest no longer serves requests, but its threads may still use its files."""
     STOPPED = enum.auto()
     """The guest has released its directory."""
 

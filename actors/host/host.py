@@ -28,7 +28,7 @@ from raylite.policies.system import Settings
 FILE_DESCRIPTORS_PER_GUEST: Final = 16
 """File descriptors that are set aside for each guest."""
 GUEST_BUFFER_BUDGET_BYTES: Final = 1 << 30
-"""Budget for the guests' replication windows, idempotency keys and bookmark histories."""
+"""Memory that a host allows for all its guests' buffered log chunks, idempotency keys and bookmark histories."""
 _MEMORY_RELEASE_INTERVAL_SECONDS: Final = 10.0
 """Shortest interval at which the memory of closed guests is returned to the operating system."""
 _RESERVED_FILE_DESCRIPTORS: Final = 256
@@ -94,7 +94,10 @@ class Host(ActorService):
         )
 
     async def changed_bookmarks(self, source: str, version: int) -> GuestBookmarks:
-        """Return the guests' log positions that changed since the earlier response that `source` and `version` name."""
+        """Return the log position of each guest whose position changed since the caller's last call.
+
+        `source` and `version` come from the response to that call.
+        """
         return self._bookmark_reporter.changes_since(source, version, self.guests.running_services())
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:

@@ -68,7 +68,7 @@ class ArchiveMaintenance:
         self._schedule_overdue_retention()
 
     def on_archive_inspected(self, held: ArchiveState | None) -> None:
-        """Schedule maintenance from the state that the uploader found in the archive.
+        """Schedule the next snapshot check and retention pass, after the uploader has inspected the archive.
 
         Reusing the uploader's inspection saves a separate check each time the primary starts.
         """

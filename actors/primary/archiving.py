@@ -115,7 +115,10 @@ class ArchiveManager:
         return self._uploader.schedule.backpressure_error
 
     def snapshot_state(self) -> UploadState:
-        """Return the status of uploads. If they have no problem, report any problem of snapshots or retention."""
+        """Return the status of uploads to cold storage.
+
+        If uploads have no problem, the failure reason reports any problem of snapshots or retention.
+        """
         state = self._uploader.state()
         return (
             state

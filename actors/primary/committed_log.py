@@ -80,7 +80,7 @@ class CommittedLog:
         )
 
     def estimate_bytes_after(self, after: Bookmark) -> int:
-        """Estimate the upload backlog: 1 if anything after this position is committed, else 0.
+        """Return 1 if any committed entry follows this position, else 0, as a lower bound on the bytes to upload.
 
         The real size in bytes is not known.
         """

@@ -76,7 +76,7 @@ class CompactionRequester:
 
 
 def _was_sent_commit_index(peer: PeerProgress, uploaded: Bookmark) -> bool:
-    """Return whether the follower was sent both the entry `uploaded` and a commit index that covers it."""
+    """Return whether the follower was sent the log entry at `uploaded`, and was told that this entry is committed."""
     if peer.state is not PeerState.STREAMING or peer.sent_commit_position is None:
         return False
     return (

@@ -168,7 +168,10 @@ class QueryDispatcher:
 
     @contextlib.contextmanager
     def track_as_query_in_flight(self, bookmark: str) -> Generator[None]:
-        """Count the enclosed block, such as a historical read, as a query in flight. Raises as `submit` does."""
+        """Count the enclosed block, such as a historical read, as a query in flight.
+
+        Raises if the primary cannot admit a query now.
+        """
         self._admit_query(bookmark)
         try:
             yield
@@ -214,7 +217,7 @@ class QueryDispatcher:
         return True
 
     def _advance_drain(self, force: bool) -> bool:
-        """Reject the scripts and jobs that have not started, and return whether the drain is complete.
+        """Reject queued SQL scripts and internal write jobs, and return whether the primary has finished draining.
 
         Each script or job commits alone, so a backlog could outlast the drain. The next primary runs them instead.
         """
@@ -369,7 +372,7 @@ class QueryDispatcher:
         return self.checkpointer.refusal()
 
     def wait_for_read_position(self, deadline: float) -> Bookmark:
-        """Return a log position at or after the newest commit that any read connection has seen."""
+        """Return a log position that covers every commit that a read has seen. Waits for a commit in progress."""
         return self._primary_file.wait_for_read_position(deadline)
 
     def writer_counters(self) -> WriterCounters:

@@ -21,7 +21,7 @@ from raylite.policies.system import Settings, primary_or_replica_directory
 
 
 async def supply_commit_evidence(takeover: Takeover, service: ActorService, name: str) -> None:
-    """Give the takeover the newest entry that local files or cold storage prove to be committed.
+    """Tell a starting primary's takeover the newest entry that local files or cold storage prove to be committed.
 
     Only a takeover that cannot trust its quorum needs this evidence. For any other, nothing is read.
     """

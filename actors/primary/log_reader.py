@@ -83,7 +83,10 @@ class LogReader:
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
     async def _keep_committed_chunks(self, after: Bookmark, reply: m.Chunks, agreed: Bookmark) -> m.Chunks:
-        """Return the reply with only its committed chunks. For `agreed`, see `Leader.is_position_committed`."""
+        """Return a follower's reply without the log chunks that are not committed.
+
+        `agreed` is where the leader's in-memory log started when the follower's log was found to match the leader's.
+        """
         chunks = await asyncio.to_thread(parse_chunks_metadata, after, reply.chunks)
         leader = self._primary_core.leader
         assert leader is not None, "only a leader reads the log"

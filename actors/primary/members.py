@@ -169,7 +169,10 @@ class FollowerReplacer:
         return longest if silence(longest) >= limits.FOLLOWER_GONE_SECONDS else None
 
     async def _start_replacement(self, leader: Leader, outgoing: Member) -> str:
-        """Start to replace a follower, unless a new follower is catching up. Return why that cannot start, or ""."""
+        """Start to replace a follower, unless an earlier replacement is still catching up.
+
+        Return the reason if the replacement cannot start, or else "".
+        """
         wanted = self._requested_replacements.get(outgoing.follower, "")
         if leader.pending_member_replacement is not None:
             former, newcomer = leader.pending_member_replacement

@@ -76,17 +76,23 @@ class StartupGate:
     def submit(
         self, query: Query, waited: float, caller: Connection | None
     ) -> DeferredReply[Answer | Failure]:
-        """Submit a query to the dispatcher. Raises as `_require_dispatcher` and `QueryDispatcher.submit` do."""
+        """Start a query on the open database, and return its future response.
+
+        Raises if the database is not open, or if the primary cannot admit a query now.
+        """
         return self._require_dispatcher(query.database).submit(query, waited, caller)
 
     async def run(self, database_id: str, job: InternalWriteJob) -> tuple[JobResult, Bookmark]:
-        """Run a job through the dispatcher. Raises as `_require_dispatcher` and `QueryDispatcher.run` do."""
+        """Run an internal write job, such as an import, and return its result and bookmark once they are committed.
+
+        Raises if the database is not open, or if the job is rejected or fails.
+        """
         return await self._require_dispatcher(database_id).run(job)
 
     def track_as_query_in_flight(self, database: str, bookmark: str) -> AbstractContextManager[None]:
         """Return a context manager that counts its block as a query in flight.
 
-        Raises as `_require_dispatcher` and `QueryDispatcher.track_as_query_in_flight` do.
+        Raises if the database is not open, or if the primary cannot admit a query now.
         """
         return self._require_dispatcher(database).track_as_query_in_flight(bookmark)
 

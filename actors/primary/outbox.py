@@ -27,7 +27,8 @@ OnChunksMissing = Callable[[str, int], None]
 class PeerOutbox:
     """Sends append messages to one follower or replica, in order. Its queue is almost always empty.
 
-    Chunks that are not in memory are read off the event loop. `window` is the leader's, and holds only `NewChunk`s.
+    Chunks that are not in memory are read off the event loop. `window` holds the leader's recent log chunks, all of
+    them `NewChunk`s.
     """
 
     def __init__(

@@ -294,7 +294,10 @@ class Primary(ActorService):
         )
 
     def registrar(self) -> InternalRegistryMethods:
-        """Return the client of the registry. The catalogue's primary overrides this, because it is the registry."""
+        """Return the client through which this primary calls the registry.
+
+        The primary of the registry's own database overrides this, because it runs inside the registry.
+        """
         return self.environment.peers.internal_registry_proxy()
 
     # Inspection and repair, for the registry and for operators
@@ -425,7 +428,10 @@ class Primary(ActorService):
         self.spawn(MemberDiscovery(core.takeover, self.registrar(), self.request_over_new_connection).run())
 
     def begin_epoch(self, adopted: AdoptedLog) -> None:
-        """Append the epoch's first entry to the log chosen in the takeover, once a quorum has accepted this primary."""
+        """Append the new epoch's first log entry, once a quorum of followers has accepted this primary.
+
+        The entry continues the log that was chosen in the takeover.
+        """
         self._entry_writer = EntryWriter(adopted.epoch, adopted.tail, adopted.tail_time_us, self._time_us)
         self._replicate_chunks([self._entry_writer.create_empty_entry()])
 
@@ -436,7 +442,10 @@ class Primary(ActorService):
         return wall_us() if clock_us is None else clock_us + int(boottime() * 1e6)
 
     def start_log_replay(self, position: Bookmark) -> None:
-        """Open the database file at the epoch's first entry, which is now committed with all entries before it."""
+        """Start to replay the log into the database file, up to this epoch's first entry, and then open the file.
+
+        That entry is now committed, with all entries before it.
+        """
         self.spawn(self._open_database(position))
 
     async def _open_database(self, position: Bookmark) -> None:
@@ -654,7 +663,7 @@ class Primary(ActorService):
         return await self._startup_gate.drain(seconds, force)
 
     def fence(self) -> None:
-        """Stop serving and replicating at once. See `Service.fence`."""
+        """Stop serving and replicating at once. See `ActorService.fence`."""
         self._chunk_handoff.close()
         self._startup_gate.close()
         self._accepts_queries = False

@@ -65,7 +65,8 @@ async def recover_file(
     """Bring the database file to exactly the committed entry `position`, and return the file's generation.
 
     The existing file is used if the log contains its recorded digest and its state is certain. Otherwise the file is
-    rebuilt from the start of the log or from cold storage. Raises what `read` and `catch_up` raise.
+    rebuilt from the start of the log or from cold storage. Errors from reading the followers' logs or cold storage
+    propagate.
     """
     generation = await threads.run_in_thread(
         DatabaseFileGeneration.create_from_previous, directory, database_id

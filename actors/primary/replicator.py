@@ -90,7 +90,7 @@ class Replicator:
         self._execute_effects(self.core.replicate(chunks, boottime()))
 
     def on_replay_finished(self) -> None:
-        """Report that the database file has reached the entry that `ReplicatorOwner.start_log_replay` asked for."""
+        """Tell the state machine that the primary has replayed the log into its database file during startup."""
         self._execute_effects(self.core.on_replay_finished())
 
     def hold_response_until_committed(self, waiting: HeldResponse) -> None:

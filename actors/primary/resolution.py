@@ -33,7 +33,7 @@ class ConflictResolver:
         self._service, self._replicator, self._primary_core = service, replicator, replicator.core
 
     def unblock_takeover(self) -> list[str]:
-        """Let a takeover continue although its followers lack a committed entry."""
+        """Let a starting primary take over although its followers lack a committed entry, which is then lost."""
         takeover = self._primary_core.takeover
         if not takeover.is_blocked_on_absent_members:
             return []

@@ -24,7 +24,7 @@ from raylite.policies.system import PrimaryConfig
 def create_primary_core(
     config: PrimaryConfig, directory: DatabaseDirectory, lease_seconds: float, *, hosted: bool
 ) -> PrimaryStateMachine:
-    """Create a primary's state machine. A hosted primary starts above the epoch of its local database file."""
+    """Create a primary's state machine. In a shared host, its epoch starts above its local database file's."""
     core = PrimaryStateMachine(
         config.database_id,
         config.database,

@@ -66,7 +66,7 @@ class TimeTravel:
     ) -> tuple[ExecutionResult, Bookmark]:
         """Run a query on the past state at the bookmark `query.at`. Return the result and the parsed bookmark.
 
-        See `ArchiveManager.read`.
+        Raises `BookmarkError` if that state is no longer kept, and `NotAllowed` if the query would write.
         """
         with self._startup_gate.track_as_query_in_flight(query.database, query.at):
             goal = Bookmark.parse(query.at)
@@ -88,14 +88,17 @@ class TimeTravel:
     async def prepare(self, bookmark: str) -> Path:
         """Return a cached file with the database's state at a bookmark.
 
-        Raises as `ArchiveManager.get_past_state_file` does.
+        Raises `BookmarkError` if that state is no longer kept, `StorageFull`, and the errors of cold storage.
         """
         await self._startup_gate.wait_until_open()
         with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
             return await self._require_archive().get_past_state_file(Bookmark.parse(bookmark))
 
     async def restore(self, bookmark: str) -> Restored:
-        """Restore the database to its state at a bookmark, as one new log entry. Raises as a write does."""
+        """Restore the database to its state at a bookmark, as one new log entry.
+
+        Raises the same errors as any other write.
+        """
         with closing(RestoreJob(await self.prepare(bookmark), bookmark)) as job:
             _, position = await self._startup_gate.run(self._database_id, job)
             return Restored(str(position), job.undo_bookmark)

@@ -33,10 +33,10 @@ _CURSOR_LOST_REASON: Final = "the cursor expired, or the database restarted or m
 
 
 class CursorStatistics(Protocol):
-    """Counts the work that a cursor's statement does after its first response."""
+    """Counts the rows and time that a cursor's statement takes after the client has received the first batch."""
 
     def count_cursor_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
-        """Record the rows and the time that a cursor's statement took after its first response."""
+        """Add the rows and time of a cursor's batches after the first to the query statistics."""
 
 
 class CursorManager:
@@ -79,7 +79,7 @@ class CursorManager:
 
     @property
     def running_queries(self) -> list[tuple[Query, float]]:
-        """The queries that still run after their first response, each with the time of that response."""
+        """The queries that still produce rows after their first batch was sent, each with the time it was sent."""
         return [
             (one.query, one.opened_at)
             for one in [*self._cursors_by_id.values()]

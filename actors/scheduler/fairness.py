@@ -36,7 +36,7 @@ class AdmissionControl:
         self._max_queries_in_flight, self.queries_in_flight = limit, 0
 
     def check_capacity(self, database: str, own: int) -> None:
-        """Raise `Overloaded` unless a database with `own` queries in flight may start another."""
+        """Raise `Overloaded` if a database may not start another query. `own` counts its queries in flight."""
         limit = (
             self._max_queries_in_flight
             if own < RESERVED_QUERIES_PER_GUEST

@@ -15,7 +15,7 @@ from raylite.policies.query import Query
 
 
 class ChildProcessSettings(msgspec.Struct, frozen=True):
-    """The settings with which an isolated reader's child process starts."""
+    """The startup settings of a child process that runs read-only queries."""
 
     config: Config
     keeps_file_open: bool
@@ -31,7 +31,7 @@ class DatabaseFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 def extension_names(extensions: ExtensionFactories) -> tuple[str, ...]:
-    """Return the names by which a child imports the extensions' classes, in the form `module:class`."""
+    """Return the `module:class` names by which a child process imports the SQLite extensions' classes."""
     return tuple(f"{one.__module__}:{one.__qualname__}" for one in extensions)
 
 

@@ -59,11 +59,11 @@ class QueryMemoryMeter:
 
     Attributes:
         attributed_heap_bytes: The growth of the heap that is attributed to the query.
-        checks_under_pressure: How many checks under pressure have seen the query.
+        checks_under_pressure: How many periodic checks measured the query while the heap was under pressure.
         is_paused: Whether the query's thread is paused, because queries run one at a time under memory pressure.
         is_paused_until_next_check: Whether the query stays paused until the next check.
         ran_concurrently: Whether another query ran at the same time.
-        heap_bytes_when_stopped: The heap's size when the query was stopped for its charge, or 0.
+        heap_bytes_when_stopped: The heap's size when the query was aborted for using the most memory, or 0.
     """
 
     def __init__(self, deadline: QueryDeadline, results: ResultLimits) -> None:

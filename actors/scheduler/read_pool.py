@@ -38,7 +38,7 @@ class ReadSource(Protocol):
     """The state of a primary's or replica's database file that a `ReadPool` needs to run reads on it."""
 
     def wait_for_read_position(self, deadline: float) -> Bookmark:
-        """Return a log position at or after the newest commit that any finished read saw.
+        """Return a log position that covers every commit that a finished read has seen.
 
         A worker thread may block here.
         """
@@ -49,7 +49,7 @@ class ReadSource(Protocol):
         ...
 
     def is_committing(self) -> bool:
-        """Return whether a commit is in progress, in which case `position` may block."""
+        """Return whether a commit is in progress, so that a read would have to wait to learn its log position."""
         ...
 
     def needs_wal_restart(self) -> bool:
@@ -116,9 +116,9 @@ class ReadPool:
       block fast ones. A read that exceeds `SLOW_QUERY_THRESHOLD_SECONDS` there returns to a queue, and restarts once,
             on a long-read
       connection. So does a read that needs a cursor.
-    - Isolated readers run the queries of read-only tokens in child processes, which can be killed.
+    - Subprocess readers run the queries of read-only tokens in child processes, which can be killed.
 
-    A long or isolated read also needs a slot of the process's `SqlResources`.
+    A long read or a subprocess read also needs a slot of the process's `SqlResources`.
 
     Attributes:
         admission_control: The process's limit on queries in flight, which the caller applies.
@@ -180,7 +180,7 @@ class ReadPool:
         )
 
     def try_read_on_event_loop(self, query: Query, seconds: float) -> ReadResult | None:
-        """Run a read on the event loop if its SQL was fast before. Return None if the read needs `submit`."""
+        """Run a read on the event loop if its SQL was fast before. Return None if the read must be queued instead."""
         if not self._allows_reads_on_event_loop:
             return None
         if (

@@ -96,17 +96,17 @@ class IdleDetector:
 class SqlResources:
     """The threads, memory and limits with which a process runs SQL. All databases of a host share one set.
 
-    `for_dedicated_actor` and `for_host` hold every difference between the two. Everything belongs to the process's
-    event loop.
+    `for_dedicated_actor` and `for_host` hold every difference between a dedicated actor and a host. Everything belongs
+    to the process's event loop.
 
     Attributes:
         thread_pool: The worker threads.
         memory_budget: The budgets for the SQLite heap and for results.
         admission_control: The limit on queries in flight.
         long_read_slots: One slot for each read that may run until its timeout.
-        isolated_reader_slots: One slot for each isolated reader. Only the holder of a slot may take a free reader.
+        isolated_reader_slots: One slot for each child process. Only the holder of a slot may take a free one.
         isolated_readers: All the child processes for the queries of read-only tokens.
-        free_isolated_readers: Those that are not running a query.
+        free_isolated_readers: The child processes that are not running a query.
         idle_detector: Makes idle databases release their caches and read connections.
         statement_cache_size: The size of a write connection's statement cache.
         allows_sql_on_event_loop: Whether SQL may run on the event loop.

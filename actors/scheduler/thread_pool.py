@@ -105,7 +105,10 @@ class ThreadPool:
             self._loop.call_soon(self._reset_loop_blocked_time)
 
     def start_job(self, tenant: ThreadPoolTenant, job: ThreadJob[Any], wait: bool) -> None:
-        """Run a job now, or queue it if no thread is free. See `DatabaseWorkers.start_job` for `wait`."""
+        """Run a job on a worker thread now, or queue it if no thread is free.
+
+        With `wait`, block the event loop briefly, which saves a wake-up if the job ends in that time.
+        """
         tenant.unfinished_job_count += 1
         inbox = None if self._queued_jobs else self._take_free_thread()
         job.must_wake_loop = inbox is None or not (wait and self.may_block_loop) or tenant.was_last_job_slow
@@ -181,7 +184,7 @@ class ThreadPool:
                 self._queued_jobs[tenant] = jobs
 
     def _finish_job(self, job: ThreadJob[Any]) -> None:
-        """Free the job's thread and call the job's `done` callback. A second call for the same job does nothing."""
+        """Free the job's thread and call its `on_done` callback. A second call for the same job does nothing."""
         running = self._running_jobs.pop(job, None)
         if running is None:
             return

@@ -178,7 +178,7 @@ class PrimaryFile:
     def storing_outcomes(
         self, queries: Sequence[Query], outcomes: Sequence[ExecutionResult]
     ) -> Generator[None]:
-        """Make a commit within the block store each query's result or error under the query's idempotency key."""
+        """Return a context in which a commit also logs each query's result or error under its idempotency key."""
         self._running_queries, self._outcomes_to_store = queries, outcomes
         try:
             yield
@@ -191,7 +191,10 @@ class PrimaryFile:
             self._deliver_chunks([self._entry_writer.create_empty_entry(self._encode_outcomes([outcome]))])
 
     def build_result(self, execution: ExecutionResult, before: Bookmark) -> JobResult:
-        """Wrap an execution in a `JobResult`. `before` was the newest log entry when the execution began."""
+        """Combine a query's result with the log position that must be committed before the client gets it.
+
+        `before` was the newest log entry when the query began.
+        """
         position = self._entry_writer.last_chunk_position
         return JobResult(execution, position, position != before)
 
@@ -201,7 +204,7 @@ class PrimaryFile:
         return self._entry_writer.last_chunk_position
 
     def run_with_engine(self, write: Callable[[Engine], ExecutionResult]) -> JobResult:
-        """Call `write` with the SQLite engine, within the memory budget, and return its result."""
+        """Call `write` with the write connection's `Engine`, within the memory budget, and return its result."""
         before = self._entry_writer.last_chunk_position
         with self.memory_budget.track_usage(self.engine):
             return self.build_result(write(self.engine), before)
@@ -214,7 +217,7 @@ class PrimaryFile:
         return before, JobResult(ExecutionResult([], wrote=True), position, position != before)
 
     def snapshot(self) -> tuple[Snapshot, JobResult]:
-        """Return a snapshot of the current state, and a result that has the snapshot's position."""
+        """Return a snapshot of the database, and a `JobResult` with the log position at which it was taken."""
         first_page = self._wal_reader.first_page() or os.pread(self._descriptor, PAGE_SIZE, 0)
         result = JobResult(ExecutionResult([], False), self._entry_writer.last_chunk_position, False)
         return self._snapshots.add(

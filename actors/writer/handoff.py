@@ -25,7 +25,7 @@ class ChunkHandoff:
 
     @property
     def would_block(self) -> bool:
-        """Whether `put` would block, because too many chunks await a quorum of the followers."""
+        """Whether adding chunks would block the writer's thread, because too many chunks await a quorum."""
         return not self._put_allowed_event.is_set()
 
     def put(self, chunks: Sequence[NewChunk]) -> None:

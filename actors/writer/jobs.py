@@ -20,7 +20,10 @@ from raylite.policies.errors import Error
 from raylite.policies.query import Failure, Mode, Query
 
 RequeueCallback = Callable[[Error | None], None]
-"""A callback for jobs that wait for a resource. It requeues them at the front, or fails them with the given error."""
+"""A callback that resumes write jobs that waited for a resource, such as a process to run their functions in.
+
+It puts the jobs at the front of the writer's queue, or fails them with the given error.
+"""
 
 
 class TransactionState(enum.IntEnum):
@@ -40,12 +43,12 @@ class InteractiveTransaction:
         client_connection: The connection on which the transaction began. The transaction ends when that connection
             closes.
         first_query: The first query, as `raylite queries` shows it.
-        latest_step_job: The newest step.
+        latest_step_job: The job of the transaction's newest query.
         deadline: When the transaction times out. The clock starts when the transaction gets the writer.
         idle_deadline: When the transaction times out unless its next query has arrived.
         timeout_timer: Fires no later than the timeout of an idle transaction. It is kept between steps.
         has_only_few_point_statements: Whether the transaction has run only a few point statements, so that its commit
-            is short too.
+            is short too. A point statement has no loop, trigger or function call.
         end_reason: Why the transaction ended or must end, or "".
     """
 
@@ -159,7 +162,7 @@ class InternalWriteJob(WriteJob):
 
 
 class JobRunner(Protocol):
-    """The interface through which a feature, such as import, runs a `InternalWriteJob` on a primary.
+    """The interface through which a feature, such as import, runs an `InternalWriteJob` on a primary.
 
     `run` and `track_as_query_once_open` raise `NotPrimary` unless the primary is open and has the database with that
     id.

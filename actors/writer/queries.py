@@ -44,7 +44,8 @@ class QueryJob(WriteJob):
     def may_run_on_event_loop(self, file: PrimaryFile) -> bool:
         """Return whether the query is short enough to run on the event loop.
 
-        That holds for a point statement, and for the commit of a few point statements.
+        That holds for a point statement (one without a loop, trigger or function call), and for the commit of a few
+        point statements.
 
         If the query is not known to be a point statement, `run` records its plan.
         """

@@ -46,7 +46,10 @@ class WriterState(enum.IntEnum):
 
 
 class WriterEvent(enum.IntEnum):
-    """An event of the writer's state machine. HOLD ends a job that leaves a transaction open."""
+    """An event that changes the `WriterState`: a job starts or ends, or the writer closes.
+
+    A job that leaves a transaction open has its own end event.
+    """
 
     START = enum.auto()
     END = enum.auto()
@@ -202,7 +205,7 @@ class Writer:
     def abort_transaction(self, transaction: InteractiveTransaction) -> None:
         """Interrupt or reject the current query of a transaction, which the writer then rolls back.
 
-        The transaction's `reason` must be set first.
+        The transaction's `end_reason` must be set first.
         """
         job = transaction.latest_step_job
         self.reject_if_queued(job, TransactionLost(self._database_name, transaction.end_reason))
