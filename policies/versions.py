@@ -6,7 +6,8 @@ from typing import Final
 
 from raylite.policies.errors import UnsupportedVersion
 
-RELEASE_VERSION: Final = "0.3.0"
+RELEASE: Final = "0.3.0"
+"""The version of this release. Other releases read `RELEASE` and `PROTOCOL` on a node, so both names must stay."""
 
 DATA_FORMAT_VERSION: Final = 4
 """The format of a data directory and of cold storage (docs/internals/formats.md).
@@ -14,7 +15,7 @@ DATA_FORMAT_VERSION: Final = 4
 Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.
 """
 
-PROTOCOL_VERSION: Final = 7
+PROTOCOL: Final = 7
 """The version of the messages and actor calls between processes.
 
 All processes of a cluster must use the same version.
@@ -34,6 +35,6 @@ def unknown_format_error(what: str, found: str, supported: str) -> UnsupportedVe
     return UnsupportedVersion(
         what,
         found,
-        f"raylite {RELEASE_VERSION} can only read {supported}",
+        f"raylite {RELEASE} can only read {supported}",
         "The data was left unchanged. Install the raylite release that wrote the data, or a later release.",
     )

@@ -15,10 +15,10 @@ from functools import cache
 from typing import Any, Final
 
 from raylite.policies.errors import NotAllowed, UnsupportedVersion
-from raylite.policies.versions import PROTOCOL_VERSION, RELEASE_VERSION
+from raylite.policies.versions import PROTOCOL, RELEASE
 
 _VERSION_FORMAT: Final = "raylite {} (protocol {})"
-VERSION: Final = _VERSION_FORMAT.format(RELEASE_VERSION, PROTOCOL_VERSION)
+VERSION: Final = _VERSION_FORMAT.format(RELEASE, PROTOCOL)
 RELEASE_WITHOUT_VERSION_CHECK: Final = "raylite 0.1.0"
 """The version string for raylite 0.1.0, which neither announces nor checks a version."""
 
@@ -58,7 +58,7 @@ def make_version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
             versions = importlib.import_module("raylite.policies.versions")
         except ModuleNotFoundError:
             return RELEASE_WITHOUT_VERSION_CHECK, None
-        found = _VERSION_FORMAT.format(versions.RELEASE, versions.PROTOCOL_VERSION)
+        found = _VERSION_FORMAT.format(versions.RELEASE, versions.PROTOCOL)
         return found, pickle.loads(work)() if found == expected else None
 
     return run
@@ -67,14 +67,14 @@ def make_version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
 def old_client_error() -> NotAllowed:
     """Return the error that rejects a raylite 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
     return NotAllowed(
-        f"using a cluster of raylite {RELEASE_VERSION} from {RELEASE_WITHOUT_VERSION_CHECK}",
-        f"Install raylite {RELEASE_VERSION} for this program.",
+        f"using a cluster of raylite {RELEASE} from {RELEASE_WITHOUT_VERSION_CHECK}",
+        f"Install raylite {RELEASE} for this program.",
     )
 
 
 @cache
 def make_protocol_checking_actor_class(service: type) -> type:
-    """Return an actor class that forwards a call to `service` only if it has the keyword `protocol=PROTOCOL_VERSION`.
+    """Return an actor class that forwards a call to `service` only if it has the keyword `protocol=PROTOCOL`.
 
     A 0.1.0 client checks no version when it joins, so the actors that it calls first must refuse it.
     The constructor takes `service`, a function that returns the refusal, and the service's own arguments.
@@ -88,7 +88,7 @@ def make_protocol_checking_actor_class(service: type) -> type:
 
     def forwarding(name: str) -> Callable[..., Awaitable[object]]:
         async def forward(self: Any, *arguments: object, protocol: int = 0) -> object:
-            if protocol != PROTOCOL_VERSION and name != "leave":  # an actor sends `leave` to itself
+            if protocol != PROTOCOL and name != "leave":  # an actor sends `leave` to itself
                 raise self.refusal()
             return await getattr(self.service, name)(*arguments)
 

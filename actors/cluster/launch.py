@@ -262,8 +262,8 @@ def start_registry(plan: RegistryStartArguments, call_process: ActorCall, avoid:
     from raylite.actors.registry.registry import Registry
 
     config = registry_config(plan.record.registry_id, plan.members, plan.sites[0].region)
-    surroundings, cluster = RayActorEnvironment(call_process), RayCluster(plan.settings, call_process)
-    arguments = config, plan.settings, surroundings, cluster, plan.sites, plan.record.rebuilt
+    environment, cluster = RayActorEnvironment(call_process), RayCluster(plan.settings, call_process)
+    arguments = config, plan.settings, environment, cluster, plan.sites, plan.record.rebuilt
     return _start_protocol_checking_actor(
         Registry, REGISTRY_ACTOR_NAME, actor_placement_options(avoid=avoid), *arguments
     )
@@ -286,7 +286,7 @@ def start_routing(call_process: ActorCall, avoid: str = "", sites: Sequence[Foll
 def _start_protocol_checking_actor(
     service: type, name: str, options: dict[str, Any], *arguments: object
 ) -> Any:
-    """Start an actor that refuses calls without the keyword `protocol=PROTOCOL_VERSION`."""
+    """Start an actor that refuses calls without the keyword `protocol=PROTOCOL`."""
     actor = ray_actors.NamedActorSpec(
         compatibility.make_protocol_checking_actor_class(service), name, options
     )

@@ -23,7 +23,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member
 from raylite.policies.system import RAY_NAMESPACE, REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
-from raylite.policies.versions import PROTOCOL_VERSION
+from raylite.policies.versions import PROTOCOL
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
@@ -49,7 +49,7 @@ async def call_process(
                     )
                 handle_cache.cache.put(actor, handle)
             guard = (
-                {"protocol": PROTOCOL_VERSION} if actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME) else {}
+                {"protocol": PROTOCOL} if actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME) else {}
             )  # see `compatibility`
             reply = getattr(handle, method).remote(*arguments, **guard)
             return await (_await_registry_reply(handle, reply) if actor == REGISTRY_ACTOR_NAME else reply)
@@ -137,7 +137,7 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
 
     async def responds() -> bool:
         with contextlib.suppress(RayError):  # another process has replaced the actor, or it has died
-            await registry.status.remote(protocol=PROTOCOL_VERSION)
+            await registry.status.remote(protocol=PROTOCOL)
         return True
 
     async def inspect(member: Member) -> object:

@@ -51,7 +51,7 @@ from raylite.policies.system import (
     Settings,
     SystemRecord,
 )
-from raylite.policies.versions import PROTOCOL_VERSION
+from raylite.policies.versions import PROTOCOL
 
 OBJECT_STORE_BYTES = 80_000_000
 _CHECK_NODES_ADVICE = "Check that every node is running and can write to its data directory, then try again."
@@ -343,7 +343,7 @@ def start_system(
     )
     nodes.store_registry_plan(plan)
     _start_registry_and_wait(plan, retry_seconds + 2 * extra_takeover_seconds(settings.config))
-    ray_actors.wait_for_results([routing.pid.remote(protocol=PROTOCOL_VERSION)], "the routing actor")
+    ray_actors.wait_for_results([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
     return settings
 
 
@@ -353,7 +353,7 @@ def _start_registry_and_wait(plan: RegistryStartArguments, retry_seconds: float)
     while True:
         registry = launch.start_registry(plan, ray_calls.call_process)  # a restarted actor has a new handle
         try:
-            ray_actors.wait_for_results([registry.ready.remote(protocol=PROTOCOL_VERSION)], "the registry")
+            ray_actors.wait_for_results([registry.ready.remote(protocol=PROTOCOL)], "the registry")
         except Unreachable:
             if time.monotonic() >= end:
                 raise
@@ -403,7 +403,7 @@ def fetch_recovery_report(settings: Settings) -> tuple[RecoveryReport, list[str]
     """
     registry = ray_actors.find_actor_handle(REGISTRY_ACTOR_NAME)
     found: list[RecoveryReport] = ray_actors.wait_for_results(
-        [registry.recovered.remote(protocol=PROTOCOL_VERSION)], "the registry"
+        [registry.recovered.remote(protocol=PROTOCOL)], "the registry"
     )
     return found[0], recovery.databases_missing_from_catalogue(settings.cold, found[0].known_database_ids)
 

@@ -46,7 +46,7 @@ class PageSource(Protocol):
         """The metadata of the database that these pages belong to, such as its id, log position and size."""
         ...
 
-    def try_read_on_calling_thread(self, first: int, count: int) -> bytes:
+    def read_pages(self, first: int, count: int) -> bytes:
         """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
         ...
 
@@ -61,7 +61,7 @@ class EmptyDatabasePageSource(msgspec.Struct, frozen=True):
         """The metadata of the database that these pages belong to, such as its id, log position and size."""
         return SnapshotState(self.database_id, initial_bookmark(self.database_id), 0, 1)
 
-    def try_read_on_calling_thread(self, first: int, count: int) -> bytes:
+    def read_pages(self, first: int, count: int) -> bytes:
         """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
         return EMPTY_DATABASE[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
@@ -147,7 +147,7 @@ def read_snapshot_chunk(store: Store, ref: SnapshotChunkRef) -> bytes:
 
 
 def _read_pages(source: PageSource, first: int, count: int) -> bytes:
-    pages = source.try_read_on_calling_thread(first, count)
+    pages = source.read_pages(first, count)
     if len(pages) != count * PAGE_SIZE:
         raise Corrupt(
             "the database file that was read for a snapshot",
@@ -190,7 +190,7 @@ class FilePageSource:
         """The metadata of the database that these pages belong to, such as its id, log position and size."""
         return self._snapshot_state
 
-    def try_read_on_calling_thread(self, first: int, count: int) -> bytes:
+    def read_pages(self, first: int, count: int) -> bytes:
         """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
         return os.pread(self._fd, count * PAGE_SIZE, (first - 1) * PAGE_SIZE)
 

@@ -62,14 +62,14 @@ class Follower(ActorService):
         region: str,
         directory: str,
         settings: Settings,
-        surroundings: ActorEnvironment,
+        environment: ActorEnvironment,
         files: FileSystem | None = None,
     ) -> None:
         """Start opening the journal in `directory`, which is relative to the node's data directory.
 
         `files` replaces the operating system's files as the journal's disk.
         """
-        super().__init__(name, region, settings, surroundings)
+        super().__init__(name, region, settings, environment)
         self._journal_directory, self._file_system = self.data_subdirectory(directory), files
         self._log_store: LogStore | None = None
         self._open_error: Error | None = None

@@ -61,11 +61,11 @@ class Guest:
         ended: Callable[[Guest, BaseException | None], None],
     ) -> GuestService:
         """Create and start the primary or replica. `ended` is called if it crashes, or exits because it was fenced."""
-        surroundings = GuestEnvironment(host.environment, lambda error: ended(self, error))
+        environment = GuestEnvironment(host.environment, lambda error: ended(self, error))
         if isinstance(self.config, PrimaryConfig):
-            self.service = Primary(self.config, host.settings, surroundings, hosting)
+            self.service = Primary(self.config, host.settings, environment, hosting)
         else:
-            self.service = Replica(self.config, host.settings, surroundings, hosting)
+            self.service = Replica(self.config, host.settings, environment, hosting)
         self.service.query_responder.share_totals_with_host(host.query_responder)
         self.state = GuestState.RUNNING
         self.started_or_stopped_event.set()

@@ -42,14 +42,14 @@ class Host(ActorService):
         name: The actor's name.
         region: The region of the host and of its guests.
         settings: The system's settings.
-        surroundings: The cluster.
+        environment: The cluster.
         descriptors: The number of file descriptors that the guests may use. By default the host has its own process.
     """
 
     def __init__(
-        self, name: str, region: str, settings: Settings, surroundings: ActorEnvironment, descriptors: int = 0
+        self, name: str, region: str, settings: Settings, environment: ActorEnvironment, descriptors: int = 0
     ) -> None:
-        super().__init__(name, region, settings, surroundings)
+        super().__init__(name, region, settings, environment)
         descriptors = descriptors or machine.current_machine.descriptor_limit() - _RESERVED_FILE_DESCRIPTORS
         self._max_guests = max(
             1, min(settings.config.host_capacity, descriptors // FILE_DESCRIPTORS_PER_GUEST)

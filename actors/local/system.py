@@ -141,7 +141,7 @@ class LocalSystem:
         self.start_routing_actor()
         self.start_actor(
             REGISTRY_ACTOR_NAME,
-            lambda surroundings: Registry(config, settings, surroundings, cluster, sites, record.rebuilt),
+            lambda environment: Registry(config, settings, environment, cluster, sites, record.rebuilt),
         )
         await self.call_process(REGISTRY_ACTOR_NAME, "ready", seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
         return settings
@@ -149,7 +149,7 @@ class LocalSystem:
     def _start_follower(self, name: str, settings: Settings) -> None:
         self.start_actor(
             name,
-            lambda surroundings: Follower(name, LOCAL_NODE, follower_directory(name), settings, surroundings),
+            lambda environment: Follower(name, LOCAL_NODE, follower_directory(name), settings, environment),
         )
 
     async def _choose_first_registry_members(self, record: SystemRecord, names: Sequence[str]) -> Members:
@@ -186,22 +186,22 @@ class LocalSystem:
         if name in self._actors_by_name:
             await self._remove_and_fence_actor(name).stop()
 
-    def stop_calling_actor(self, name: str, surroundings: _LocalActorEnvironment) -> None:
+    def stop_calling_actor(self, name: str, environment: _LocalActorEnvironment) -> None:
         """Stop an actor at its own request. A newer instance with the same name keeps running.
 
         The environment object identifies the instance that made the request.
         """
-        if self._actor_environments.get(name) is surroundings:
+        if self._actor_environments.get(name) is environment:
             self._start_actor_stop_task(self._remove_and_fence_actor(name).stop())
 
     def crash_and_restart_actor(
-        self, name: str, surroundings: _LocalActorEnvironment, error: BaseException
+        self, name: str, environment: _LocalActorEnvironment, error: BaseException
     ) -> None:
         """Simulate a crash of an actor's process: fence the actor, then restart it.
 
         The environment object identifies the instance to crash.
         """
-        if self._actor_environments.get(name) is surroundings:
+        if self._actor_environments.get(name) is environment:
             traceback.print_exception(error)
             make = self._actor_factories[name]
             self._start_actor_stop_task(
@@ -350,7 +350,7 @@ class _LocalCluster:
         # The hosts share half of the process's file descriptors. The rest is for the program and the other actors.
         descriptors = machine.current_machine.descriptor_limit() // 2 // self._settings.config.hosts_per_node
         self._system.start_actor(
-            name, lambda surroundings: Host(name, region, self._settings, surroundings, descriptors)
+            name, lambda environment: Host(name, region, self._settings, environment, descriptors)
         )
 
     async def host_names(self) -> Sequence[str]:
@@ -360,7 +360,7 @@ class _LocalCluster:
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
     ) -> None:
         self._system.start_actor(
-            primary_name(config.database), lambda surroundings: Primary(config, self._settings, surroundings)
+            primary_name(config.database), lambda environment: Primary(config, self._settings, environment)
         )
 
     async def start_replica(
@@ -369,7 +369,7 @@ class _LocalCluster:
         config = replica_config(entry, region)
         self._system.start_actor(
             replica_name(entry.name, region),
-            lambda surroundings: Replica(config, self._settings, surroundings),
+            lambda environment: Replica(config, self._settings, environment),
         )
 
     async def kill_actor(self, actor: str) -> None:

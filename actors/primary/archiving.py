@@ -114,7 +114,7 @@ class ArchiveManager:
         """The error that rejects writes while the upload backlog is too large, or None."""
         return self._uploader.schedule.backpressure_error
 
-    def snapshot_state(self) -> UploadState:
+    def upload_state(self) -> UploadState:
         """Return the status of uploads to cold storage.
 
         If uploads have no problem, the failure reason reports any problem of snapshots or retention.
@@ -275,7 +275,7 @@ class ArchiveManager:
         oldest, newest = found.oldest, found.newest
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
 
-    async def try_read_on_calling_thread(
+    async def query_past_state(
         self, query: Query, goal: Bookmark, cursor: Cursor | None = None
     ) -> ExecutionResult:
         """Run a query on the database as it was at the log position `goal`.

@@ -84,24 +84,24 @@ class Primary(ActorService):
         self,
         config: PrimaryConfig,
         settings: Settings,
-        surroundings: ActorEnvironment,
+        environment: ActorEnvironment,
         hosting: ProcessContext | None = None,
     ) -> None:
         self.config = config
         self.process_context = hosting or ProcessContext.for_dedicated_actor(
-            config.database, settings.config, surroundings.crash
+            config.database, settings.config, environment.crash
         )
         super().__init__(
             self._actor_name(),
             config.region,
             settings,
-            surroundings,
+            environment,
             primary=True,
             host=self.process_context.host,
         )
         self._chunk_handoff = ChunkHandoff(self._replicate_chunks)
         self._workers = DatabaseWorkers(
-            config.database, surroundings.crash, self.process_context.sql_resources
+            config.database, environment.crash, self.process_context.sql_resources
         )
         self._directory: DatabaseDirectory | None = None
         self.replicator: Replicator | None = None
@@ -249,7 +249,7 @@ class Primary(ActorService):
             self.region,
             self.replicator.core if self.replicator else None,
             self._primary_file.wal_bytes if self._primary_file else 0,
-            self.archive_manager.snapshot_state() if self.archive_manager else None,
+            self.archive_manager.upload_state() if self.archive_manager else None,
             self._restore_check.seconds_since_last_check if self._restore_check else None,
             [
                 *self.listen_port_errors(),

@@ -70,7 +70,7 @@ class TimeTravel:
         """
         with self._startup_gate.track_as_query_in_flight(query.database, query.at):
             goal = Bookmark.parse(query.at)
-            return await self._require_archive().try_read_on_calling_thread(query, goal, cursor), goal
+            return await self._require_archive().query_past_state(query, goal, cursor), goal
 
     async def bookmark_at_time(self, time_us: int) -> str:
         """Return the bookmark of the database's state at a Unix time in microseconds.

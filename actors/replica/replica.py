@@ -65,22 +65,22 @@ class Replica(ActorService):
         self,
         config: ReplicaConfig,
         settings: Settings,
-        surroundings: ActorEnvironment,
+        environment: ActorEnvironment,
         hosting: ProcessContext | None = None,
     ) -> None:
         self.config = config
         self.hosting = hosting or ProcessContext.for_dedicated_actor(
-            config.database, settings.config, surroundings.crash
+            config.database, settings.config, environment.crash
         )
         super().__init__(
             replica_name(config.database, config.region),
             config.region,
             settings,
-            surroundings,
+            environment,
             host=self.hosting.host,
         )
         self._pending_reads = PendingReads(self.crash_soon)
-        workers = DatabaseWorkers(config.database, surroundings.crash, self.hosting.sql_resources)
+        workers = DatabaseWorkers(config.database, environment.crash, self.hosting.sql_resources)
         self._replica_database = ReplicaDatabase(
             config.database_id, config.database, settings, workers, self._pending_reads
         )

@@ -20,13 +20,13 @@ from raylite.policies.routes import RouteChanges, replicas_and_primary
 class Routing:
     """Holds the routes of all awake databases. The registry publishes them again after a restart of this actor."""
 
-    def __init__(self, surroundings: RoutingEnvironment) -> None:
-        self._environment = surroundings
+    def __init__(self, environment: RoutingEnvironment) -> None:
+        self._environment = environment
         self._routes: dict[str, RouteEntry] = {}
         self._table_version, self._pickled_policy = 0, b""
         self._subscriptions = ClientRouteSubscriptions()
         self._health_monitor = HealthMonitor(
-            surroundings.peers, self._subscriptions.notify, self._subscriptions.notify_all
+            environment.peers, self._subscriptions.notify, self._subscriptions.notify_all
         )
         loop = asyncio.get_running_loop()
         self._policy_load_task, self._health_monitor_task = (

@@ -35,10 +35,10 @@ from raylite.actors.stream.codec import (
     append_frame,
 )
 from raylite.policies.errors import Error, Unauthorized, Unreachable
-from raylite.policies.versions import PROTOCOL_VERSION
+from raylite.policies.versions import PROTOCOL
 
 _MAGIC: Final = int.from_bytes(b"raylite", "big")
-_PROTOCOL_NUMBER: Final = _MAGIC << 8 | PROTOCOL_VERSION
+_PROTOCOL_NUMBER: Final = _MAGIC << 8 | PROTOCOL
 _MAC_BYTES: Final = 32
 _NONCE_BYTES: Final = 32
 ACTOR_STOPPED_REASON: Final = "the actor has stopped"
@@ -181,13 +181,11 @@ class ClientHandshake:
         `ProtocolViolation`.
         """
         version = _parse_protocol_version(frame)
-        advice = (
-            "" if version == PROTOCOL_VERSION else "Use the same raylite release on every node and client."
-        )
+        advice = "" if version == PROTOCOL else "Use the same raylite release on every node and client."
         if frame.kind == HANDSHAKE_REFUSAL:
             raise self._unreachable_error(bytes(frame.payload).decode(errors="replace"), advice)
-        if version != PROTOCOL_VERSION:
-            raise self._unreachable_error(_describe_version_mismatch(version, PROTOCOL_VERSION), advice)
+        if version != PROTOCOL:
+            raise self._unreachable_error(_describe_version_mismatch(version, PROTOCOL), advice)
         if frame.kind != WELCOME:
             raise ProtocolViolation(f"handshake failed: expected WELCOME, received frame kind {frame.kind}")
         mac, welcome = bytes(frame.payload[:_MAC_BYTES]), bytes(frame.payload[_MAC_BYTES:])
@@ -237,8 +235,8 @@ class ServerHandshake:
 
     def _handle_hello(self, frame: Frame) -> bytes:
         version = _parse_protocol_version(frame)
-        if version != PROTOCOL_VERSION:
-            raise _refusal_error(_describe_version_mismatch(PROTOCOL_VERSION, version))
+        if version != PROTOCOL:
+            raise _refusal_error(_describe_version_mismatch(PROTOCOL, version))
         if frame.kind != HELLO:
             raise ProtocolViolation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
         hello = bytes(frame.payload)

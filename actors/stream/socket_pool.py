@@ -22,10 +22,10 @@ _SHUTTING_DOWN_REASON: Final = "the calling process is shutting down"
 class RoundTripTimeRecorder(Protocol):
     """Keeps the round-trip times to other processes."""
 
-    def record_durations(self, actor: str, round_trip_ms: float) -> None:
+    def record_round_trip(self, actor: str, round_trip_ms: float) -> None:
         """Record one measured round-trip time to `actor`."""
 
-    def mark_slow(self, actor: str) -> None:
+    def discard_round_trips(self, actor: str) -> None:
         """Discard the round-trip times that were recorded for `actor`."""
 
 
@@ -118,7 +118,7 @@ class MultiplexedSocketPool:
         self._sockets_by_endpoint[process] = self._sockets_by_process_name[process.actor] = shared_socket
         shared_socket.on_closed(partial(self._on_socket_closed, process, shared_socket))
         shared_socket.start_pinging(
-            partial(self._round_trip_recorder.record_durations, process.actor)
+            partial(self._round_trip_recorder.record_round_trip, process.actor)
             if self._round_trip_recorder
             else None
         )
@@ -138,4 +138,4 @@ class MultiplexedSocketPool:
         if self._sockets_by_process_name.get(process.actor) is shared_socket:
             del self._sockets_by_process_name[process.actor]
             if self._round_trip_recorder is not None:
-                self._round_trip_recorder.mark_slow(process.actor)
+                self._round_trip_recorder.discard_round_trips(process.actor)

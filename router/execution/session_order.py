@@ -45,7 +45,7 @@ class SessionAsker:
     cancelled.
 
     Attributes:
-        snapshot_state: What the session has seen. Its bookmark never moves back.
+        state: What the session has seen. Its bookmark never moves back.
         doubts: The in-doubt writes by idempotency key. The primary resolves them before the next query runs.
         recalls: The session's values of `last_insert_rowid()` and `changes()`. See `Query`.
         abandoned: The reply to the latest query whose caller was cancelled. It shows whether that query took effect.
@@ -62,7 +62,7 @@ class SessionAsker:
         only_reads: bool = False,
     ) -> None:
         self.router, self.database_id, self.seconds = router, database_id, seconds
-        self.snapshot_state, self._dialect, self._only_reads = state, dialect, only_reads
+        self.state, self._dialect, self._only_reads = state, dialect, only_reads
         self.config = router.config
         self.doubts: dict[bytes, Query] = {}
         self.recalls = (0, 0) if dialect is Dialect.RAYLITE else None
@@ -78,14 +78,14 @@ class SessionAsker:
         before the bookmark, because another thread advances the bookmark before it removes a resolved write.
         """
         doubts = {key: msgspec.structs.replace(one, statements=()) for key, one in self.doubts.copy().items()}
-        arguments = (self.router, self.database_id, self.seconds, self.snapshot_state, self._dialect)
+        arguments = (self.router, self.database_id, self.seconds, self.state, self._dialect)
         rest = {"doubts": doubts, "recalls": self.recalls, "_only_reads": self._only_reads}
         return SessionAsker, arguments, {**rest, "_foreign": self._foreign}
 
     @property
     def bookmark(self) -> str:
         """The bookmark of the newest state that the session has seen, or "" if it has seen none."""
-        seen = self.snapshot_state.bookmark
+        seen = self.state.bookmark
         return str(seen) if seen else ""
 
     def try_read_on_calling_thread(
@@ -98,7 +98,7 @@ class SessionAsker:
         if self._dialect is not Dialect.RAYLITE or self.doubts or not self._lock.try_acquire():
             return None
         try:
-            state = self.snapshot_state
+            state = self.state
             query = Query(
                 self.database_id, mode, statements, state.text, seconds, state.needs_primary,
                 only_reads=self._only_reads, recalls=self.recalls, expect_read=True,
@@ -149,7 +149,7 @@ class SessionAsker:
             except BaseException:  # a cancellation, too
                 self._lock.release()
                 raise
-        state = self.snapshot_state
+        state = self.state
         query = build(
             self.database_id, mode, statements, state.text, left, state.needs_primary,
             dialect=self._dialect, only_reads=self._only_reads, recalls=self.recalls,
@@ -188,7 +188,7 @@ class SessionAsker:
         An empty bookmark has no effect. See `SessionState.require_bookmark`.
         """
         with self._state_lock:
-            self.snapshot_state = self.snapshot_state.require_bookmark(bookmark)
+            self.state = self.state.require_bookmark(bookmark)
 
     async def resolve_in_doubt_writes(self, seconds: float) -> float:
         """Ask the primary to decide each write whose response was lost. Return the part of `seconds` that remains.
@@ -252,7 +252,7 @@ class SessionAsker:
         """Move the session's bookmark forward to the bookmark of a response."""
         try:
             with self._state_lock:
-                self.snapshot_state = self.snapshot_state.advance_bookmark(bookmark)
+                self.state = self.state.advance_bookmark(bookmark)
         except BookmarkError as error:
             self._foreign = error
 

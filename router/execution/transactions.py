@@ -170,7 +170,7 @@ class TransactionExecutor:
 
     def _build_next_query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Query:
         """Build the transaction's next query."""
-        seen, step = self._session.snapshot_state.text, self._sent_query_count
+        seen, step = self._session.state.text, self._sent_query_count
         self._sent_query_count += 1
         return Query(
             self.database_id, mode, statements, seen, seconds, primary=True,

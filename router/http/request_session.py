@@ -52,7 +52,7 @@ class RequestSession:
         """
         if not self._has_session:
             return ""
-        return FIRST_PRIMARY if self._asker.doubts else self._asker.snapshot_state.text
+        return FIRST_PRIMARY if self._asker.doubts else self._asker.state.text
 
 
 def open_session(

@@ -68,7 +68,7 @@ class ConnectionPool:
         try:
             return await asyncio.wait_for(self.get_or_dial(actor), seconds)
         except (Unreachable, TimeoutError) as error:
-            self._round_trips.mark_slow(actor)
+            self._round_trips.discard_round_trips(actor)
             # The summary would show the node's address to HTTP clients.
             outcome = f"failed ({error.reason})" if isinstance(error, Unreachable) else "timed out"
             raise Unreachable(actor, f"the attempt to connect to this actor {outcome}") from None
@@ -127,10 +127,10 @@ class ConnectionPool:
             ) from error
         self._blocking_connections[actor], self._open_connections[actor] = (endpoint, deque()), connection
         connection.on_closed(lambda _: self._on_connection_closed(actor, connection))
-        self._round_trips.mark_slow(actor)
-        self._round_trips.record_durations(actor, first_ms)
+        self._round_trips.discard_round_trips(actor)
+        self._round_trips.record_round_trip(actor, first_ms)
         task = asyncio.create_task(
-            ping_until_closed(connection, partial(self._round_trips.record_durations, actor))
+            ping_until_closed(connection, partial(self._round_trips.record_round_trip, actor))
         )
         self._ping_tasks.add(task)
         task.add_done_callback(self._ping_tasks.discard)

@@ -52,7 +52,7 @@ class RoundTripSamples:
         self._on_change = on_change
         self._samples_ms: dict[str, tuple[float, ...]] = {}
 
-    def record_durations(self, actor: str, round_trip_ms: float) -> None:
+    def record_round_trip(self, actor: str, round_trip_ms: float) -> None:
         """Add a round-trip time for an actor. Only the latest `ROUND_TRIP_SAMPLES` times are kept."""
         # Replace the window instead of changing it: other threads read it without a lock.
         samples = (*self._samples_ms.get(actor, ()), round_trip_ms)
@@ -61,7 +61,7 @@ class RoundTripSamples:
             del self._samples_ms[next(iter(self._samples_ms))]
         self._on_change()
 
-    def mark_slow(self, actor: str) -> None:
+    def discard_round_trips(self, actor: str) -> None:
         """Discard the round-trip times that were recorded for an actor."""
         if self._samples_ms.pop(actor, None) is not None:
             self._on_change()

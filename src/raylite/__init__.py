@@ -42,7 +42,7 @@ from raylite.errors import (
     UnsupportedVersion,
 )
 from raylite.policies import routing as _routing  # noqa: F401 - programs write `raylite.policies.routing.NAME`
-from raylite.policies.versions import RELEASE_VERSION
+from raylite.policies.versions import RELEASE
 from raylite.router.execution import exit_order as _exit_order  # noqa: F401 - it takes its place in `atexit` now
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ _LAZY: Final = {
     "router.features.files.transfer.common": ("Exported", "ImportedFile", "Step"),
 }
 
-__version__ = RELEASE_VERSION
+__version__ = RELEASE
 
 __all__ = [
     "AsyncChanges",

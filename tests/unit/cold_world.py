@@ -259,7 +259,7 @@ class ImagePages(msgspec.Struct, frozen=True):
     snapshot_state: SnapshotState
     image: bytes
 
-    def try_read_on_calling_thread(self, first: int, count: int) -> bytes:
+    def read_pages(self, first: int, count: int) -> bytes:
         return self.image[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
 

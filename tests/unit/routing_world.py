@@ -108,7 +108,7 @@ class World:
             return result
         if method == "status":
             return ActorStatus(actor, "role", "region", 1, "state", bookmark=self.positions[actor])
-        if method == "bookmarks":
+        if method == "changed_bookmarks":
             return self._bookmarks(actor, arguments[1])
         if method in ("wake", "lookup"):
             if arguments[0] not in self.catalogue:

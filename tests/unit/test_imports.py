@@ -64,6 +64,6 @@ def test_follower_on_ray_loads_no_sql_engine():
     """These are the modules that Ray unpickles in a follower's process."""
     loaded = modules_after(
         "import raylite.actors.follower.follower\n"
-        "from raylite.actors.cluster import actor_process, ray_calls, surroundings"
+        "from raylite.actors.cluster import actor_environment, actor_process, ray_calls"
     )
     assert loaded & {*ENGINE, "raylite.actors.primary", "raylite.actors.replica"} == set()

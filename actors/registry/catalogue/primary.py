@@ -23,7 +23,7 @@ class CataloguePrimary(Primary):
     Args:
         config: The catalogue's configuration.
         settings: The system's settings.
-        surroundings: The cluster.
+        environment: The cluster.
         registrar: The registry, which this primary calls directly.
         opened: Called when queries can run.
         problems: Returns the registry's own problems, which appear in the status.
@@ -33,7 +33,7 @@ class CataloguePrimary(Primary):
         self,
         config: PrimaryConfig,
         settings: Settings,
-        surroundings: ActorEnvironment,
+        environment: ActorEnvironment,
         registrar: InternalRegistryMethods,
         opened: Callable[[], Awaitable[None]],
         problems: Callable[[], Sequence[str]],
@@ -45,7 +45,7 @@ class CataloguePrimary(Primary):
             sqlite_heap_bytes=given.sqlite_heap_bytes,
             actor_ports=given.actor_ports,
         )
-        super().__init__(config, msgspec.structs.replace(settings, config=own), surroundings)
+        super().__init__(config, msgspec.structs.replace(settings, config=own), environment)
         self._registry, self._on_opened, self._get_registry_problems = registrar, opened, problems
 
     def _actor_name(self) -> str:

@@ -184,7 +184,7 @@ class FeedReader:
         session = asker if isinstance(asker, SessionAsker) else None
         bookmark = await wait_for_commit(
             asker.router, asker.database_id, self._bookmark, max(0.0, until - boottime()),
-            primary=session is None or session.snapshot_state.always_primary, retry_seconds=self._timeout_seconds,
+            primary=session is None or session.state.always_primary, retry_seconds=self._timeout_seconds,
         )  # fmt: skip
         if bookmark <= self._bookmark:
             return False

@@ -93,7 +93,7 @@ class ResultPoller:
         while True:
             if session.doubts:
                 await session.resolve_in_doubt_writes(self._timeout_seconds)
-            state, began = session.snapshot_state, boottime()
+            state, began = session.state, boottime()
             # If only the session's next read must use the primary, force a new run. A long poll may reuse an old one.
             after = "" if state.needs_primary and not state.always_primary else self._last_seen_bookmark
             wait = max(0.0, min(until - began, limits.LIVE_QUERY_LONG_POLL_SECONDS)) if after else 0.0

@@ -267,7 +267,7 @@ def test_a_defect_is_logged_and_its_request_is_none_that_clients_repeat(
     [
         (b'{"sql": "SELECT 1", "params": [%s 1]}' % (b"[]," * limits.PARAMETERS), "_to_sqlite_value"),
         (b'[%s {"sql": "SELECT 1"}]' % (b'{"sql": ""},' * limits.BATCH_STATEMENTS), "_split_into_statements"),
-        (b'{"sql": "%s SELECT 1"}' % (b"SELECT 1;" * limits.BATCH_STATEMENTS), "trimmed"),
+        (b'{"sql": "%s SELECT 1"}' % (b"SELECT 1;" * limits.BATCH_STATEMENTS), "strip_trailing_comments"),
     ],
 )
 def test_too_many_things_in_one_request_are_refused_before_any_is_looked_at(

@@ -21,8 +21,8 @@ from raylite.policies.quorum import Members
 from raylite.policies.system import FollowerLocation, Node
 from raylite.policies.versions import (
     DATA_FORMAT_VERSION,
-    PROTOCOL_VERSION,
-    RELEASE_VERSION,
+    PROTOCOL,
+    RELEASE,
     unknown_format_error,
 )
 from raylite.router.cli.lifecycle import cluster
@@ -79,7 +79,7 @@ def test_running_cluster_of_another_version_is_refused(
     monkeypatch.setattr(system, "is_listening", lambda _: True)
     monkeypatch.setattr(system, "join", lambda _: None)
     before = contents(tmp_path)
-    with pytest.raises(UnsupportedVersion, match=f"{named}.*{RELEASE_VERSION}"):
+    with pytest.raises(UnsupportedVersion, match=f"{named}.*{RELEASE}"):
         start(tmp_path)
     assert contents(tmp_path) == before
 
@@ -142,9 +142,9 @@ def test_call_without_a_protocol_does_not_reach_the_service():
             self.append(name)
 
     actor = compatibility.make_protocol_checking_actor_class(Service)(Service, compatibility.old_client_error)
-    with pytest.raises(NotAllowed, match=f"{RELEASE_VERSION} from raylite 0.1.0"):
+    with pytest.raises(NotAllowed, match=f"{RELEASE} from raylite 0.1.0"):
         asyncio.run(actor.create("old"))
-    asyncio.run(actor.create("new", protocol=PROTOCOL_VERSION))
+    asyncio.run(actor.create("new", protocol=PROTOCOL))
     assert actor.service == ["new"]
 
 

@@ -102,7 +102,7 @@ def test_actor_that_was_ended_or_cannot_start_stays_dead(ray, reason):
 
 
 def test_actor_that_keeps_failing_at_its_start_is_restarted_ever_later(ray, monkeypatch):
-    monkeypatch.setattr(restarter.machine.here, "random", lambda: 1.0)
+    monkeypatch.setattr(restarter.machine.current_machine, "random", lambda: 1.0)
     watching = ray.restarter()
 
     def delay(lifetime):

@@ -298,8 +298,12 @@ def test_start_without_a_usable_node_names_the_label(monkeypatch):
     ("labels", "resources", "traits"),
     [
         ({}, {"CPU": 1.0, "GPU": 0.0}, {"cpus": 1}),
-        ({STORAGE_NODE_LABEL: "True"}, {"GPU": 1.0}, {"storage": True, "gpu": True}),
-        ({STORAGE_NODE_LABEL: "no", "ray.io/accelerator-type": "A100"}, {}, {"storage": False, "gpu": True}),
+        ({STORAGE_NODE_LABEL: "True"}, {"GPU": 1.0}, {"storage_label": True, "gpu": True}),
+        (
+            {STORAGE_NODE_LABEL: "no", "ray.io/accelerator-type": "A100"},
+            {},
+            {"storage_label": False, "gpu": True},
+        ),
         ({"ray.io/market-type": "spot"}, {}, {"spot": True}),
         ({}, {"node:__internal_head__": 1.0}, {"head": True}),
     ],

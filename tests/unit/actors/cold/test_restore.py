@@ -224,7 +224,7 @@ def test_a_file_that_is_not_of_its_state_s_size_is_refused(log: Log, tmp_path: P
     source = image_source(log, 5)
     (tmp_path / "r").write_bytes(source.image)
     with FilePageSource(tmp_path / "r", source.snapshot_state) as pages:
-        assert pages.try_read_on_calling_thread(1, 3) == source.try_read_on_calling_thread(1, 3)
+        assert pages.read_pages(1, 3) == source.read_pages(1, 3)
     (tmp_path / "r").write_bytes(source.image[:-1])
     with pytest.raises(Corrupt, match="not"):
         FilePageSource(tmp_path / "r", source.snapshot_state)

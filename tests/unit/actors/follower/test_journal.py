@@ -89,7 +89,9 @@ def test_chunks_are_read_back_at_once_after_a_rotation_and_after_a_start() -> No
 
 def shown(state: RecoveredLog) -> object:
     """All that a state says now."""
-    return deepcopy(vars(state) | {"stored": vars(state.stored_log) | {"index": vars(state.log_index)}})
+    return deepcopy(
+        vars(state) | {"stored_log": vars(state.stored_log) | {"log_index": vars(state.log_index)}}
+    )
 
 
 def test_state_kept_up_by_apply_equals_what_a_start_recovers() -> None:

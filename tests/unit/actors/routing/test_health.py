@@ -102,7 +102,7 @@ def test_idle_guests_cost_one_call_per_host_and_round(monkeypatch: pytest.Monkey
         evaluated: list[object] = []
         monkeypatch.setattr(CommitHistory, "lag_ms", lambda *arguments: evaluated.append(arguments))
         await asyncio.sleep(5 * limits.HEALTH_POLL_SECONDS)
-        assert world.calls["bookmarks"] <= 10
+        assert world.calls["changed_bookmarks"] <= 10
         assert (world.calls["status"], evaluated) == (0, [])
 
     in_world(case)

@@ -24,7 +24,7 @@ from raylite.actors.stream.handshake import (
 )
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unauthorized, Unreachable
-from raylite.policies.versions import PROTOCOL_VERSION
+from raylite.policies.versions import PROTOCOL
 
 KEY = derive_key(b"token", "system")
 DIALLER = Identity("primary:shop", "weur", KEY, "p1")
@@ -147,12 +147,12 @@ def with_version(data: bytes, version: int) -> bytes:
 def test_another_version_is_refused_by_either_side_with_words() -> None:
     dialling = ClientHandshake(DIALLER, ENDPOINT)
     with pytest.raises(HandshakeRefused) as refused:
-        ServerHandshake(LISTENER).receive(frame(with_version(dialling.encode_hello(), PROTOCOL_VERSION + 1)))
+        ServerHandshake(LISTENER).receive(frame(with_version(dialling.encode_hello(), PROTOCOL + 1)))
     with pytest.raises(Unreachable, match="version"):
         dialling.receive(frame(refused.value.response))
     welcome = answer(ServerHandshake(LISTENER), dialling.encode_hello())
     with pytest.raises(Unreachable, match="version"):
-        dialling.receive(frame(with_version(welcome, PROTOCOL_VERSION + 1)))
+        dialling.receive(frame(with_version(welcome, PROTOCOL + 1)))
 
 
 def test_a_change_of_any_byte_of_the_handshake_is_noticed() -> None:

@@ -97,7 +97,10 @@ def test_rebalance_takes_nodes_and_waits_for_their_followers(monkeypatch):
 
     async def call(actor, method, *arguments, seconds):
         made.append((actor, method))
-        answers = {"expand_to_more_nodes": ["follower:5"], "crowded": {"_registry": ("follower:0",)}}
+        answers = {
+            "expand_to_more_nodes": ["follower:5"],
+            "find_colocated_followers": {"_registry": ("follower:0",)},
+        }
         return answers.get(method, "follower:5")
 
     monkeypatch.setattr(ray_calls.peers, "call", call)

@@ -321,5 +321,5 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
 def test_round_trips_are_kept_for_a_bounded_number_of_actors() -> None:
     round_trips = RoundTripSamples(lambda: None)
     for number in range(latency.MAX_MEASURED_ACTORS + 10):
-        round_trips.record_durations(f"primary:{number}", 1.0)
+        round_trips.record_round_trip(f"primary:{number}", 1.0)
     assert len(round_trips.shortest_ms()) == latency.MAX_MEASURED_ACTORS
