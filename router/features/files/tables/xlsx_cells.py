@@ -120,7 +120,11 @@ class Workbook:
             for sheet, link in reader.parser.find_sheets()
             if link.Type.endswith("/worksheet")
         ]
-        self._number_format_by_style = self._read_number_formats() if ARC_STYLE in reader.valid_files else []
+        # Without the styles that the manifest lists, dates would load as plain numbers.
+        has_styles = ARC_STYLE in reader.valid_files or any(
+            part.PartName == f"/{ARC_STYLE}" for part in reader.package.Override
+        )
+        self._number_format_by_style = self._read_number_formats() if has_styles else []
         strings = reader.package.find(SHARED_STRINGS)
         self._shared_string_table = (
             [] if strings is None else self._read_shared_strings(strings.PartName.lstrip("/"))

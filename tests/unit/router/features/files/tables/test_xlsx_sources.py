@@ -202,6 +202,13 @@ def test_malformed_workbook_is_refused(path, part, change, error, message):
         load(path)
 
 
+def test_workbook_that_has_lost_its_styles_is_refused(path):
+    workbook(["at"], [NOON]).save(path)
+    path.write_bytes(path.read_bytes().replace(b"xl/styles.xml", b"xl/stylez.xml"))
+    with pytest.raises(ParameterError, match=r"styles\.xml"):
+        load(path)
+
+
 def test_damaged_file_is_refused_or_loads_unchanged(path):
     expected, chance = load(path, workbook(["a", "b"], [1, NOON])).rows, random.Random(1)
     data, refused = path.read_bytes(), 0
