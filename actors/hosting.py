@@ -22,14 +22,14 @@ class ProcessContext:
     Attributes:
         host: The host, or None in a dedicated actor.
         sql_resources: The threads, memory, admission and child processes for SQL.
-        functions: The processes that run the functions of `Database.call`.
-        live_query_budget: The limit on the CPU time of live queries.
+        function_process_pool: The processes that run the functions of `Database.call`.
+        live_query_cpu_budget: The limit on the CPU time of live queries.
     """
 
     host: ActorService | None
     sql_resources: SqlResources
-    functions: FunctionProcessPool
-    live_query_budget: LiveQueryCpuBudget = field(default_factory=LiveQueryCpuBudget)
+    function_process_pool: FunctionProcessPool
+    live_query_cpu_budget: LiveQueryCpuBudget = field(default_factory=LiveQueryCpuBudget)
 
     @classmethod
     def for_dedicated_actor(
@@ -50,12 +50,12 @@ class ProcessContext:
         resources = SqlResources.for_host(host.name, config, host.environment.crash)
         return cls(host, resources, FunctionProcessPool(config, limits.CALL_PROCESSES))
 
-    async def release(self) -> None:
+    async def stop_unless_shared(self) -> None:
         """Stop the threads and child processes, unless a host shares them. Call this after the database has closed."""
         if self.host is None:
             await self.stop()
 
     async def stop(self) -> None:
         """End the threads and the child processes. Safe to repeat."""
-        await self.functions.stop()
+        await self.function_process_pool.stop()
         await self.sql_resources.stop()

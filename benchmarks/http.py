@@ -20,7 +20,7 @@ import raylite
 from benchmarks.__main__ import ROUNDS, Turns, in_turns, show_turns
 from benchmarks.peers import TEXT, Once, free_ports
 from benchmarks.record import Recorder
-from raylite.actors.cluster.gateways import Listen
+from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.router.execution.background import background
 from raylite.router.gateway import gateway
 
@@ -81,7 +81,7 @@ class Http:
 async def measure(console: Console, port: int) -> list[Turns]:
     """Runs everything and prints it."""
     await raylite.connect_async("bench", create=True)
-    (base,) = await gateway.ensure_gateways_running(Listen("127.0.0.1", port, "", insecure=True))
+    (base,) = await gateway.ensure_gateways_running(GatewayOptions("127.0.0.1", port, "", insecure=True))
     url = f"{base}/d1/bench"
     both = [
         Http("raylite", "flushed by 3 of 5 followers", url),

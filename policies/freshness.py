@@ -10,7 +10,7 @@ import msgspec
 
 from raylite.policies.limits import MAX_COMMIT_HISTORY_SAMPLES
 
-_LAG_ROUNDING_STEPS = (1, 2, 5)
+_LAG_ROUNDING_LEADING_DIGITS = (1, 2, 5)
 
 
 class ActorHealth(msgspec.Struct, frozen=True):
@@ -61,6 +61,6 @@ class CommitHistory:
 def round_up_lag_seconds(seconds: float) -> float:
     """Round up to the next number of the series 1, 2, 5, 10, 20, 50, ..."""
     unit = 1
-    while seconds > _LAG_ROUNDING_STEPS[-1] * unit:
+    while seconds > _LAG_ROUNDING_LEADING_DIGITS[-1] * unit:
         unit *= 10
-    return float(next(step * unit for step in _LAG_ROUNDING_STEPS if seconds <= step * unit))
+    return float(next(step * unit for step in _LAG_ROUNDING_LEADING_DIGITS if seconds <= step * unit))

@@ -86,7 +86,7 @@ RESTART_WAIT_SECONDS = 10.0
 """After followers restart, the time that a database waits for its missing followers before it opens."""
 MIN_FOLLOWER_WAIT_AFTER_RESTART_SECONDS = 1.0
 """Minimum time that a new primary waits for missing followers after a restart, so that distant ones can respond."""
-TAKEOVER_COMMIT_SEARCH_SECONDS = 3.0
+COMMITTED_ENTRY_SEARCH_SECONDS = 3.0
 """Time that a new primary without all its followers has to find committed entries in cold storage and local files."""
 MIN_TAKEOVER_EPOCH_JUMP = 256
 """Minimum number of epochs that a new primary skips if it stops waiting for absent followers.
@@ -101,9 +101,9 @@ MAX_EPOCH_TABLE_ENTRIES = 1000
 """Number of epochs whose first position a log records, to validate bookmarks whose digests are no longer kept."""
 
 # Queries
-RESPONSE_GRACE_SECONDS = 0.5
+CLIENT_WAIT_PAST_TIMEOUT_SECONDS = 0.5
 """Time that a client keeps waiting after a request's timeout, so that the server's own timeout error arrives first."""
-BLOCKING_CALL_GRACE_SECONDS = 5.0
+SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS = 5.0
 """Time beyond a query's timeout for which a blocked thread waits for the event loop that runs the query."""
 CONFIRM_SECONDS = 5.0
 """Time that a write waits for a quorum that makes no progress. The write then raises `OutcomeUnknown`."""
@@ -179,7 +179,7 @@ CURSOR_LEASE_SECONDS = 60.0
 """Time after which a cursor expires if its client has died or lost its connection."""
 CURSOR_IDLE_SECONDS = 3600.0
 """Time after which a cursor expires if the program reads no row from it."""
-CURSOR_RETRY_SECONDS = 5.0
+CURSOR_RECONNECT_TIMEOUT_SECONDS = 5.0
 """Time for which a client tries to reach the actor that holds its cursor. It then raises `CursorLost`."""
 MANY_CHUNK_BYTES = 16 << 20
 """Approximate size of the chunks in which `executemany` sends its parameters."""
@@ -382,7 +382,7 @@ DATABASES_PER_MEMBERSHIP_CHECK = 16
 """Maximum number of databases about which a follower asks in one request whether it is still a member."""
 FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS = 600.0
 """Time that a request to replace a follower waits for the new follower to catch up."""
-MEMBER_LOOKUP_DELAY_SECONDS = 2.0
+MEMBERSHIP_LOOKUP_DELAY_SECONDS = 2.0
 """Time without votes from a quorum after which a starting primary looks up the database's current members."""
 JOURNAL_INDEXED_SEGMENTS = 3
 """Number of its newest journal files whose chunks a follower indexes in memory. It scans older files on demand."""
@@ -462,7 +462,7 @@ COLD_RETRY_SECONDS = 1.0
 """Pause before the first retry of failed work on cold storage."""
 COLD_LONGEST_RETRY_SECONDS = 60.0
 """Longest pause between retries of failed work on cold storage."""
-COLD_CATCH_UP_FINAL_ROUND_SECONDS = 5.0
+COLD_CATCH_UP_DONE_THRESHOLD_SECONDS = 5.0
 """If a round of catching up from cold storage takes less time than this, the rest of the log comes from replication."""
 COLD_ENTRY_VALIDATION_TIMEOUT_SECONDS = 5.0
 """Time that a starting replica waits for the primary to validate the log entries it loaded from cold storage."""
@@ -565,9 +565,9 @@ ROUTE_POLL_SECONDS = 20.0
 # Hibernation
 HIBERNATE_SECONDS = 600.0
 """Default idle time after which a database hibernates. `raylite up --hibernate` changes it."""
-AUDIT_INTERVAL_SECONDS = 60.0
+HIBERNATED_LOG_AUDIT_PAUSE_SECONDS = 60.0
 """Pause between two passes of the registry's audit, which checks that followers hold the hibernating databases."""
-DATABASES_PER_AUDIT_REQUEST = 10_000
+HIBERNATED_LOGS_PER_AUDIT_REQUEST = 10_000
 """Maximum number of hibernating databases whose logs the registry checks with one request to a follower."""
 MIN_AWAKE_SECONDS = 5.0
 """Minimum time for which a database stays awake after a wake."""
@@ -600,7 +600,7 @@ RESTART_HISTORY_SECONDS = 86_400.0
 # Supervision
 MAX_UNRESPONSIVE_PRIMARIES_PER_REPORT = 1000
 """Maximum number of databases in one of a follower's reports to the registry about unresponsive primaries."""
-REPEAT_DATABASE_DROP_DELAY_SECONDS = 30.0
+RESEND_LOG_DROP_DELAY_SECONDS = 30.0
 """Delay after a database's deletion before its followers are told again to drop its log.
 
 By then, none of the database's actors can still be starting.
@@ -609,9 +609,9 @@ CONCURRENT_PRIMARY_REPLACEMENTS = 16
 """Maximum number of unresponsive primaries from one report that the registry checks or replaces at a time."""
 NODE_DISK_SCAN_TIMEOUT_SECONDS = 20.0
 """Time that a node has to report what is on its disk. Otherwise it counts as absent."""
-REGISTRY_WAIT_SECONDS = 1.0
+REGISTRY_RESPONSE_WAIT_SECONDS = 1.0
 """Time that a call waits for the registry actor's response before the caller checks whether the registry is alive."""
-LIVENESS_CHECK_SECONDS = 2.0
+LIVENESS_CHECK_TIMEOUT_SECONDS = 2.0
 """Time that an actor has to respond to a liveness check. A registry that does not, and holds no lease, may be hung."""
 EXTRA_FOLLOWER_START_DELAY_SECONDS = 60.0
 """Time with fewer than five followers on live nodes after which more followers are started for new databases."""
@@ -637,7 +637,7 @@ DRAINED_NODE_RECHECK_SECONDS = 10.0
 """Interval at which the registry verifies that the drained nodes still run none of raylite's actors."""
 DRAIN_TRANSACTION_SECONDS = 10.0
 """Time that open transactions and cursors have to finish before their primary leaves a draining node."""
-DRAIN_PREFETCH_SECONDS = 3600.0
+DRAIN_DOWNLOAD_TIMEOUT_SECONDS = 3600.0
 """Time that the drain of a Ray node waits for a database to be downloaded to the node to which its primary moves."""
 DRAIN_WAIT_SECONDS = 600.0
 """Default time that `raylite drain` waits. The drain continues afterwards."""

@@ -17,14 +17,14 @@ class RateLimiter:
     def __init__(self, rate: float, max_clients: int) -> None:
         self._seconds_per_request, self._max_clients = 1 / rate, max_clients
         self._burst_seconds = max(BURST_SECONDS, self._seconds_per_request)
-        self._quota_used_until: OrderedDict[str, float] = OrderedDict()
+        self._quota_refill_time_by_client: OrderedDict[str, float] = OrderedDict()
 
     def try_acquire(self, caller: str, now: float) -> float:
         """Admit a request and return 0.0, or return the seconds that the client must wait."""
-        until = max(now, self._quota_used_until.pop(caller, now))
+        until = max(now, self._quota_refill_time_by_client.pop(caller, now))
         wait = until + self._seconds_per_request - now - self._burst_seconds
         wait = wait if wait > _ROUNDING_TOLERANCE_SECONDS else 0.0
-        self._quota_used_until[caller] = until + self._seconds_per_request if wait <= 0 else until
-        if len(self._quota_used_until) > self._max_clients:
-            self._quota_used_until.popitem(last=False)
+        self._quota_refill_time_by_client[caller] = until + self._seconds_per_request if wait <= 0 else until
+        if len(self._quota_refill_time_by_client) > self._max_clients:
+            self._quota_refill_time_by_client.popitem(last=False)
         return max(0.0, wait)

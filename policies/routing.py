@@ -69,7 +69,7 @@ class Nearest:
     def rank(self, caller_region: str, candidates: Sequence[Candidate]) -> list[Candidate]:
         """Return the usable candidates, nearest first, followed by the primary if it seems dead."""
         usable = [one for one in candidates if self.usable(one)]
-        groups = self._groups(caller_region, usable)
+        groups = self._group_by_round_trip(caller_region, usable)
         ranked = [
             one for group in groups for one in sorted(group, key=lambda c: self._order(caller_region, c))
         ]
@@ -87,7 +87,9 @@ class Nearest:
         guess = self.regions.round_trip_ms(caller_region, candidate.region)
         return float("inf") if guess is None else guess
 
-    def _groups(self, caller_region: str, candidates: Iterable[Candidate]) -> list[list[Candidate]]:
+    def _group_by_round_trip(
+        self, caller_region: str, candidates: Iterable[Candidate]
+    ) -> list[list[Candidate]]:
         """Sort the candidates by round-trip time, and split them into groups that each span at most `near_ms`."""
         groups: list[list[Candidate]] = []
         first_ms = float("-inf")

@@ -58,7 +58,7 @@ def open_local_replica(directory: Path, config: Config) -> ReplicaReader | None:
         return None  # a client without a replica on its node never loads the SQL engine
     from raylite.actors.replica.in_process import InProcessReplica
 
-    return InProcessReplica.find(directory, config)
+    return InProcessReplica.find_live_replica(directory, config)
 
 
 def close_dead_replicas() -> None:

@@ -6,8 +6,8 @@ import msgspec
 
 from raylite.policies.features.table_load import RowChunk
 from raylite.router.features.files.tables.batches import RowEncoder
-from raylite.router.features.files.tables.options import ReadOptions
-from raylite.router.features.files.tables.sources import SourceReader
+from raylite.router.features.files.tables.options import TableLoadOptions
+from raylite.router.features.files.tables.sources import TableSourceReader
 from raylite.router.features.files.tables.target import TargetTable
 
 
@@ -20,9 +20,9 @@ class Table(NamedTuple):
 def read(source, scratch=None, *, existing=None, **options):
     """Read a file if `scratch` is given, and otherwise an object. `existing` has the types of the target's columns."""
     target = TargetTable("t", [(name, kind, False, False, False) for name, kind in (existing or {}).items()])
-    chosen = ReadOptions(**options)
+    chosen = TableLoadOptions(**options)
     encoder = RowEncoder(target, chosen)
-    reading = SourceReader(target, chosen, lambda step: None)
+    reading = TableSourceReader(target, chosen, lambda step: None)
     batches = (
         reading.read_file(source, source.name, scratch) if scratch else reading.read_in_memory_data(source)
     )

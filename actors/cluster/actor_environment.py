@@ -22,7 +22,7 @@ from raylite.policies.system import ROUTING_ACTOR_NAME
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 
-def ray_peers(call_process: ActorCall) -> PeerActorClient:
+def make_ray_peer_client(call_process: ActorCall) -> PeerActorClient:
     """Return the client through which this process calls raylite's actors by name, using Ray.
 
     While Ray's head node is slow, it gets the actors' endpoints from the routing actor instead of looking them up.
@@ -45,12 +45,12 @@ class RayActorEnvironment:
     """Gives an actor access to Ray and its own process. Implements `ActorEnvironment`. Pickled with the actor."""
 
     def __init__(self, call_process: ActorCall) -> None:
-        self._call_process = call_process
+        self._call_actor_process = call_process
 
     @cached_property
     def peers(self) -> PeerActorClient:
         """The client through which this actor calls other actors. It is created in the actor's process."""
-        return ray_peers(self._call_process)
+        return make_ray_peer_client(self._call_actor_process)
 
     def node_address(self) -> str:
         """Return the address at which other nodes reach this node."""
@@ -81,7 +81,7 @@ class RayActorEnvironment:
     def crash(self, error: BaseException) -> None:
         """End this process at once, with the error in its log. The actor is then restarted."""
         log.write_event(log.Event("end", f"{type(error).__name__}: {error}"))
-        log.close(limits.STUCK_PROCESS_EXIT_GRACE_SECONDS)
+        log.flush_log_before_exit(limits.STUCK_PROCESS_EXIT_GRACE_SECONDS)
         traceback.print_exception(error, file=sys.stderr)
         sys.stderr.flush()
         os._exit(1)

@@ -33,7 +33,7 @@ def prepare_actor_process(name: str) -> None:
     Never waits for Ray's head node.
     """
     machine.current_machine.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
-    progress.make_loop_observable()
+    progress.enable_loop_stall_detection()
     restarts.restart_listeners.add(restart_history.add)
     machine.current_machine.start_thread(_publish_reconnect_timeout, "raylite-announce")
     if name == ROUTING_ACTOR_NAME:
@@ -64,7 +64,7 @@ def _run_restarter(own_id: str) -> None:
 
 def _report_restart(actor: str, cause: RestartCause, message: str) -> None:
     plan = (
-        nodes.load_registry_plan()
+        nodes.load_registry_start_args()
     )  # None until the system's first start has chosen the registry's followers
     if plan is not None:
         log.start_logging(

@@ -25,8 +25,8 @@ class RayConnection:
     Attributes:
         _cluster_name: The name of the connected cluster. See `nodes.cluster_name`.
         _cluster_address: The address of the cluster that was last connected.
-        _owns_connection: Whether raylite called `ray.init`, and must therefore call `ray.shutdown`.
-        _embedded_node_cluster_file: How to join the Ray node that this process started.
+        _owns_ray_connection: Whether raylite called `ray.init`, and must therefore call `ray.shutdown`.
+        _embedded_node_join_info: How to join the Ray node that this process started.
         _locked_data_directory: The data directory that this process has locked for an embedded node.
     """
 
@@ -35,8 +35,8 @@ class RayConnection:
 
     def __init__(self) -> None:
         self._cluster_name = self._cluster_address = ""
-        self._owns_connection = False
-        self._embedded_node_cluster_file: system.ClusterFile | None = None
+        self._owns_ray_connection = False
+        self._embedded_node_join_info: system.ClusterFile | None = None
         self._locked_data_directory: DataDirectory | None = None
 
     @property
@@ -47,7 +47,7 @@ class RayConnection:
     @property
     def has_embedded_node(self) -> bool:
         """Whether this process has started a Ray node."""
-        return self._embedded_node_cluster_file is not None
+        return self._embedded_node_join_info is not None
 
     def can_join_cluster(self, path: Path, *, use_current: bool) -> bool:
         """Return whether a Ray cluster is running for this data directory."""
@@ -70,7 +70,7 @@ class RayConnection:
 
     def _init_ray(self, address: str | None, path: Path, cold: str) -> None:
         system.check_not_ray_client(address or "")
-        self._owns_connection = True
+        self._owns_ray_connection = True
         recorded = system.read_cluster_file(path)
         if (
             recorded is not None
@@ -93,7 +93,7 @@ class RayConnection:
 
     def _start_embedded_node(self) -> None:
         system.start_ray("local")
-        self._embedded_node_cluster_file = system.ClusterFile(
+        self._embedded_node_join_info = system.ClusterFile(
             nodes.address(), ray_private.cluster_token(), (), python_prefix=sys.prefix
         )
 
@@ -114,7 +114,7 @@ class RayConnection:
             retention_seconds=options.retention_seconds,
             overrides=options.config_overrides,
         )
-        if self._embedded_node_cluster_file is None:  # otherwise it was checked before the node started
+        if self._embedded_node_join_info is None:  # otherwise it was checked before the node started
             data_format.check_stored_formats(
                 path, cold_location.absolute_cold_storage_address(options.cold_storage_location)
             )
@@ -123,8 +123,8 @@ class RayConnection:
             with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_WAIT_SECONDS):
                 return system.running_system_settings() or start(DataDirectory(path))
         settings = start(self._locked_data_directory)
-        assert self._embedded_node_cluster_file is not None, "the owner of a directory has started a node"
-        system.write_cluster_file(path, self._embedded_node_cluster_file)
+        assert self._embedded_node_join_info is not None, "the owner of a directory has started a node"
+        system.write_cluster_file(path, self._embedded_node_join_info)
         return settings
 
     def previous_cluster_address(self) -> str:
@@ -133,7 +133,7 @@ class RayConnection:
 
     def keep_ray_connected_on_close(self) -> None:
         """Give up ownership of the Ray connection, so that `close` does not call `ray.shutdown`."""
-        self._owns_connection = False
+        self._owns_ray_connection = False
 
     def flush_to_cold_storage(self) -> str:
         """Upload all acknowledged writes to cold storage, if this process runs an embedded Ray node.
@@ -141,20 +141,20 @@ class RayConnection:
         Return a warning if the upload fails, and "" otherwise.
         """
         if (
-            self._embedded_node_cluster_file is None or not self.is_connected
+            self._embedded_node_join_info is None or not self.is_connected
         ):  # the program may have shut Ray down itself
             return ""
         from raylite.actors.cluster import final_upload  # noqa: PLC0415 - it imports the primary's code
 
-        report = final_upload.upload_in_subprocess(self._embedded_node_cluster_file, closing=True)
+        report = final_upload.upload_in_subprocess(self._embedded_node_join_info, closing=True)
         return str(report) if report.reason else ""
 
     def close(self) -> None:
         """Disconnect from Ray if raylite has connected, which stops an embedded node. Unlock the data directory."""
-        if self._owns_connection:
+        if self._owns_ray_connection:
             system.disconnect_from_ray()
-            self._owns_connection = False
-        node, self._embedded_node_cluster_file = self._embedded_node_cluster_file, None
+            self._owns_ray_connection = False
+        node, self._embedded_node_join_info = self._embedded_node_join_info, None
         if self._locked_data_directory is not None:
             if node is not None:
                 system.remove_cluster_file(self._locked_data_directory.path, node)
@@ -171,11 +171,11 @@ class RayConnection:
 
     async def node_report(self) -> NodeReport:
         """Return the Ray nodes that raylite keeps in use, and why it needs each of them."""
-        return await run_head_request(nodes.report_held_nodes)
+        return await run_head_request(nodes.report_nodes_in_use)
 
     async def follower_names(self) -> list[str]:
         """Return the actor names of all followers, as recorded in the GCS."""
-        plan = await run_head_request(nodes.load_registry_plan)
+        plan = await run_head_request(nodes.load_registry_start_args)
         return [site.follower for site in plan.sites] if plan else []
 
 

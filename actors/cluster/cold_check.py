@@ -16,7 +16,7 @@ def find_cold_storage_problems(settings: Settings) -> list[str]:
 
     Each node must be able to read, write, list and delete objects. Blocks.
     """
-    plan = nodes.load_registry_plan() if settings.cold else None
+    plan = nodes.load_registry_start_args() if settings.cold else None
     if plan is None:
         return []
     node_ids = {site.node for site in plan.sites}

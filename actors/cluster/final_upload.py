@@ -31,7 +31,7 @@ from raylite.policies.hosting import HOST_NAME_PREFIX
 from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
 
 CLUSTER_JOIN_TIMEOUT_SECONDS: Final = 30
-FIRST_UPLOAD_TIMEOUT_SECONDS: Final = limits.COLD_FLUSH_TIMEOUT_SECONDS + 5
+PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS: Final = limits.COLD_FLUSH_TIMEOUT_SECONDS + 5
 """The timeout of the first round of uploads, in which primaries still accept writes.
 
 It exceeds a primary's own upload timeout, so that the primary can report why it failed.
@@ -41,9 +41,9 @@ QUIESCE_TIMEOUT_SECONDS: Final = limits.RESTART_AFTER_QUIESCE_SECONDS / 2
 
 It is short, because a quiesced primary resumes unless it is stopped soon.
 """
-TOTAL_TIMEOUT_SECONDS: Final = (
+UPLOAD_SUBPROCESS_TIMEOUT_SECONDS: Final = (
     CLUSTER_JOIN_TIMEOUT_SECONDS
-    + FIRST_UPLOAD_TIMEOUT_SECONDS
+    + PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS
     + QUIESCE_TIMEOUT_SECONDS
     + limits.ACTOR_CALL_TIMEOUT_SECONDS
 )
@@ -78,7 +78,8 @@ class UploadReport(msgspec.Struct, frozen=True):
 
 
 def upload_in_subprocess(cluster: ClusterFile, *, closing: bool) -> UploadReport:
-    """Upload the writes of every awake database and of the catalogue to cold storage, within `TOTAL_TIMEOUT_SECONDS`.
+    """Upload the writes of every awake database and of the catalogue to cold storage, within
+    `UPLOAD_SUBPROCESS_TIMEOUT_SECONDS`.
 
     Args:
         cluster: How to join the cluster.
@@ -92,12 +93,13 @@ def upload_in_subprocess(cluster: ClusterFile, *, closing: bool) -> UploadReport
             env=os.environ
             | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"},
             capture_output=True,
-            timeout=TOTAL_TIMEOUT_SECONDS,
+            timeout=UPLOAD_SUBPROCESS_TIMEOUT_SECONDS,
             check=False,
         )
     except subprocess.TimeoutExpired:
         return UploadReport(
-            UploadOutcome.FAILED, f"the cluster did not respond within {TOTAL_TIMEOUT_SECONDS:g} s"
+            UploadOutcome.FAILED,
+            f"the cluster did not respond within {UPLOAD_SUBPROCESS_TIMEOUT_SECONDS:g} s",
         )
     except OSError as error:
         return UploadReport(UploadOutcome.FAILED, f"the upload process could not start ({error})")
@@ -129,7 +131,7 @@ def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadRe
     signal.alarm(CLUSTER_JOIN_TIMEOUT_SECONDS)
     try:
         system.join(cluster)
-        plan = nodes.load_registry_plan()
+        plan = nodes.load_registry_start_args()
     except UnsupportedVersion as error:
         return UploadReport(
             UploadOutcome.VERSION_MISMATCH, f"the cluster has {error.found}, but {error.supported}"
@@ -172,15 +174,17 @@ async def upload_awake_databases(
     # The catalogue goes last, but a database that cannot upload must not hold it or the others back.
     early: list[asyncio.Task[object]] = [
         *(
-            asyncio.create_task(make_actor_proxy(Primary, call, one, FIRST_UPLOAD_TIMEOUT_SECONDS).flush())
+            asyncio.create_task(
+                make_actor_proxy(Primary, call, one, PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS).flush()
+            )
             for one in (*primaries, REGISTRY_ACTOR_NAME)
         ),
         *(
-            asyncio.create_task(make_actor_proxy(Host, call, one, FIRST_UPLOAD_TIMEOUT_SECONDS).flush())
+            asyncio.create_task(make_actor_proxy(Host, call, one, PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS).flush())
             for one in hosts
         ),
     ]
-    failures = await _run_on_every_primary(call, registry_id, flush, FIRST_UPLOAD_TIMEOUT_SECONDS)
+    failures = await _run_on_every_primary(call, registry_id, flush, PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS)
     for task in early:
         task.cancel()
     await asyncio.gather(*early, return_exceptions=True)

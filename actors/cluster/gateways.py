@@ -22,7 +22,7 @@ from raylite.policies.system import Settings
 _ACTOR_NAME_PREFIX: Final = "gateway"
 
 
-class Listen(msgspec.Struct, frozen=True):
+class GatewayOptions(msgspec.Struct, frozen=True):
     """The address and options of a gateway.
 
     Attributes:
@@ -47,7 +47,7 @@ def gateway_name(node: str, port: int) -> str:
     return f"{_ACTOR_NAME_PREFIX}:{node[:12]}:{port}"
 
 
-async def start(kind: type, node: str, listen: Listen, settings: Settings) -> str:
+async def start_gateway(kind: type, node: str, listen: GatewayOptions, settings: Settings) -> str:
     """Return the URL of the gateway on a node and port. Start an actor of the class `kind` if there is none.
 
     Raises:
@@ -65,7 +65,7 @@ async def start(kind: type, node: str, listen: Listen, settings: Settings) -> st
     return url
 
 
-async def stop(name: str) -> None:
+async def drain_and_kill_gateway(name: str) -> None:
     """Kill a gateway once it has responded to the requests in progress."""
     await call(name, "drain", seconds=limits.GATEWAY_DRAIN_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS)
     await run_head_request(kill_actor_by_name, name)

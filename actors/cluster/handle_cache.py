@@ -10,11 +10,11 @@ from raylite.actors.cluster import ray_private
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_MAX_HANDLES: Final = 1024
+_MAX_CACHED_ACTOR_HANDLES: Final = 1024
 """Maximum number of cached handles. Only actors with their own process have one, so few systems reach it."""
 
 
-class HandleCache:
+class ActorHandleCache:
     """Caches actor handles, because `ray.get_actor` may block, needs a thread and takes a third of a call's CPU time.
 
     A handle is returned only while Ray, which tells this process of every change, regards its actor as alive. A call
@@ -33,10 +33,10 @@ class HandleCache:
 
     def put(self, actor: str, handle: Any) -> None:
         """Cache an actor's handle."""
-        if len(self._handles) >= _MAX_HANDLES:
+        if len(self._handles) >= _MAX_CACHED_ACTOR_HANDLES:
             self._handles.clear()
         self._handles[actor] = handle
 
 
-cache: Final = HandleCache()
+cache: Final = ActorHandleCache()
 """This process's cache of Ray actor handles."""

@@ -36,10 +36,10 @@ _ENV_FIELDS_NOT_NEEDING_JOB_FILES: Final = frozenset(
 )
 """The `runtime_env` fields that work without the Ray job's uploaded files.
 
-A field still needs those files if its value names `_WORKING_DIR_VARIABLE`. A setup hook may need them, so it is not
+A field still needs those files if its value names `_WORKING_DIR_ENV_VAR`. A setup hook may need them, so it is not
 listed.
 """
-_WORKING_DIR_VARIABLE: Final = "RAY_RUNTIME_ENV_CREATE_WORKING_DIR"
+_WORKING_DIR_ENV_VAR: Final = "RAY_RUNTIME_ENV_CREATE_WORKING_DIR"
 _ENV_FIELDS_NOT_AFFECTING_ACTORS: Final = ("excludes", "config")
 _JOB_FILE_FOLDER_NAMES: Final = ("working_dir_files", "py_modules_files")
 """The folders into which Ray unpacks a job's files."""
@@ -81,7 +81,7 @@ def runtime_env_for_system(job: Mapping[str, Any], needs_files: Callable[[], boo
     is_independent = all(
         field in _ENV_FIELDS_NOT_NEEDING_JOB_FILES or field.startswith("_ray_") for field in others
     )
-    if len(others) == len(job) or not is_independent or _WORKING_DIR_VARIABLE in json.dumps(others):
+    if len(others) == len(job) or not is_independent or _WORKING_DIR_ENV_VAR in json.dumps(others):
         return dict(job)
     return dict(job) if needs_files() else others
 

@@ -152,20 +152,22 @@ class RayCluster:
         except Unreachable as error:
             if not is_actor_not_running_error(error):
                 raise
-            await run_head_request(start_routing, self._call_actor)
+            await run_head_request(start_routing_actor, self._call_actor)
             await self._call_actor(ROUTING_ACTOR_NAME, "publish", table)
 
     async def routing_table_version(self) -> int:
         """Return the version of the routing actor's table."""
         return int(
-            await self._call_actor(ROUTING_ACTOR_NAME, "published", seconds=limits.LIVENESS_CHECK_SECONDS)
+            await self._call_actor(
+                ROUTING_ACTOR_NAME, "published", seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+            )
         )
 
     async def replace_routing_actor(self) -> None:
         """Kill the routing actor and start another, on another node if there is one."""
         node = (await self.actor_process_state(ROUTING_ACTOR_NAME)).node
         await self.kill_actor(ROUTING_ACTOR_NAME)
-        await run_head_request(start_routing, self._call_actor, node)
+        await run_head_request(start_routing_actor, self._call_actor, node)
 
     async def nodes(self) -> list[Node]:
         """Return the nodes that Ray regards as alive."""
@@ -208,7 +210,7 @@ class RayCluster:
         with contextlib.suppress(Error):  # a gateway that does not respond must go too
             await self._call_actor(
                 name,
-                "hand_over",
+                "drain_and_start_successor",
                 node,
                 seconds=limits.ACTOR_START_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,
             )
@@ -225,10 +227,10 @@ class RayRoutingEnvironment(RayActorEnvironment):
         """
 
         def replace() -> None:
-            plan, handle = nodes.load_registry_plan(), find_actor_handle(REGISTRY_ACTOR_NAME)
+            plan, handle = nodes.load_registry_start_args(), find_actor_handle(REGISTRY_ACTOR_NAME)
             if plan is not None and handle is not None and nodes.node_id_of_actor(handle) == node:
                 ray_actors.kill(handle)
-                start_registry(plan, self._call_process, node)
+                start_registry(plan, self._call_actor_process, node)
 
         await run_head_request(replace)
 
@@ -269,7 +271,9 @@ def start_registry(plan: RegistryStartArguments, call_process: ActorCall, avoid:
     )
 
 
-def start_routing(call_process: ActorCall, avoid: str = "", sites: Sequence[FollowerLocation] = ()) -> Any:
+def start_routing_actor(
+    call_process: ActorCall, avoid: str = "", sites: Sequence[FollowerLocation] = ()
+) -> Any:
     """Return the routing actor's handle. Start the actor if it is not running. Blocks.
 
     A new actor runs on the node `avoid` only if there is no other node. `sites` says where the followers run, for use

@@ -49,14 +49,14 @@ MARKET_TYPE_LABEL = "ray.io/market-type"
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
 _HEAD_RESOURCE = "node:__internal_head__"
 _ACCELERATOR_RESOURCES = ("GPU", "TPU", "neuron_cores", "HPU", "NPU")
-_REGISTRY_PLAN_DECODER = msgspec.msgpack.Decoder(RegistryStartArguments)
+_REGISTRY_START_ARGS_DECODER = msgspec.msgpack.Decoder(RegistryStartArguments)
 """Decodes the registry actor's start arguments, which are stored in the GCS.
 
 It is built at import, because msgspec can crash if two threads first decode a type at once.
 """
-_registry_plan_lock = threading.Lock()
+_registry_start_args_lock = threading.Lock()
 """Serializes updates of the registry's start arguments in the GCS, so that its threads lose no update."""
-_REGISTRY_PLAN_KEY = b"registry-plan"
+_REGISTRY_START_ARGS_GCS_KEY = b"registry-plan"
 _ROUTING_POLICY_KEY = b"routing-policy"
 _RAYLITE_VERSION_KEY = b"version"
 _INCOMPATIBLE_NODE_KEY_PREFIX = b"incompatible-node:"
@@ -152,7 +152,7 @@ def store_metadata_through_followers(
         return _store_local_metadata(data_dir, record, members, next_follower)
 
     if calls := [follower.__ray_call__.remote(store) for follower in followers]:
-        for call in ray.wait(calls, num_returns=len(calls), timeout=limits.LIVENESS_CHECK_SECONDS)[0]:
+        for call in ray.wait(calls, num_returns=len(calls), timeout=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)[0]:
             with suppress(RayError):
                 ray.get(call)
 
@@ -173,7 +173,7 @@ def move_system_files_aside(nodes: Sequence[Node], data_dir: str, system_id: str
 
 
 def _move_local_system_files_aside(data_dir: str, system_id: str) -> bool:
-    DataDirectory(node_data_directory(data_dir)).move_system_aside(system_id)
+    DataDirectory(node_data_directory(data_dir)).move_system_files_to_subfolder(system_id)
     return True
 
 
@@ -266,7 +266,7 @@ def _make_remote_task(function: Callable[..., object], **options: Any) -> Any:
     Ray never deletes a definition, so repeated calls would otherwise fill the GCS.
     """
     made = ray.remote(num_cpus=0, max_retries=0, **options)(function)
-    ray_private.share_task_definition(made)
+    ray_private.deduplicate_task_definition(made)
     return made
 
 
@@ -323,10 +323,10 @@ def cluster_lock(name: str, seconds: float) -> Generator[None]:
 # State in the GCS
 
 
-def store_registry_plan(plan: RegistryStartArguments) -> None:
+def store_registry_start_args(plan: RegistryStartArguments) -> None:
     """Store the registry actor's start arguments in the GCS, so that any process can start the registry."""
     ray_private.kv_put(_RAYLITE_VERSION_KEY, compatibility.VERSION.encode())
-    ray_private.kv_put(_REGISTRY_PLAN_KEY, msgspec.msgpack.encode(plan))
+    ray_private.kv_put(_REGISTRY_START_ARGS_GCS_KEY, msgspec.msgpack.encode(plan))
 
 
 def store_registry_members(members: Members) -> None:
@@ -334,37 +334,37 @@ def store_registry_members(members: Members) -> None:
 
     The nodes' data directories keep the initial membership.
     """
-    _update_registry_plan(members=members)
+    _update_registry_start_args(members=members)
 
 
-def store_follower_sites(sites: Sequence[FollowerLocation], goal: StorageNodeGoal) -> None:
+def store_follower_locations(sites: Sequence[FollowerLocation], goal: StorageNodeGoal) -> None:
     """Record the followers' nodes and the target number of nodes, in the registry's start arguments in the GCS."""
-    _update_registry_plan(sites=tuple(sites), goal=goal)
+    _update_registry_start_args(sites=tuple(sites), goal=goal)
 
 
-def _update_registry_plan(**changes: object) -> None:
-    with _registry_plan_lock:
-        plan = load_registry_plan()
+def _update_registry_start_args(**changes: object) -> None:
+    with _registry_start_args_lock:
+        plan = load_registry_start_args()
         assert plan is not None, "a registry is started with a plan"
-        store_registry_plan(msgspec.structs.replace(plan, **changes))
+        store_registry_start_args(msgspec.structs.replace(plan, **changes))
 
 
-def load_registry_plan() -> RegistryStartArguments | None:
+def load_registry_start_args() -> RegistryStartArguments | None:
     """Return the registry actor's start arguments from the GCS, or None if none are stored.
 
     Raise `UnsupportedVersion` if another version of raylite stored it.
     """
-    found = ray_private.kv_get(_REGISTRY_PLAN_KEY)
+    found = ray_private.kv_get(_REGISTRY_START_ARGS_GCS_KEY)
     if not found:
         return None
     version = ray_private.kv_get(_RAYLITE_VERSION_KEY)
     compatibility.check_cluster_version(
         version.decode() if version else compatibility.RELEASE_WITHOUT_VERSION_CHECK
     )
-    return _REGISTRY_PLAN_DECODER.decode(found)
+    return _REGISTRY_START_ARGS_DECODER.decode(found)
 
 
-def incompatible_nodes() -> list[str]:
+def version_mismatched_nodes() -> list[str]:
     """Return the ids of the nodes that had another version of raylite when they were last asked."""
     keys = ray_private.kv_keys(_INCOMPATIBLE_NODE_KEY_PREFIX)
     return sorted(key.removeprefix(_INCOMPATIBLE_NODE_KEY_PREFIX).decode() for key in keys)
@@ -435,9 +435,9 @@ def actors_by_node() -> dict[str, list[str]]:
     return found
 
 
-def report_held_nodes() -> NodeReport:
+def report_nodes_in_use() -> NodeReport:
     """Return the Ray nodes that raylite keeps in use, and why it needs each. Calls no raylite actor. Blocks."""
-    plan = load_registry_plan()
+    plan = load_registry_start_args()
     if plan is None:
         return NodeReport()
     storage = {site.node for site in plan.sites}

@@ -27,7 +27,7 @@ def check_node_ports_and_disks(storage: Sequence[Node], settings: Settings) -> N
         return
     affected: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for node, (directory, kind) in sorted(
-        nodes.run_on_nodes(storage, partial(_inspect_node, settings)).items()
+        nodes.run_on_nodes(storage, partial(_inspect_node_ports_and_disk, settings)).items()
     ):
         if kind:
             affected[directory, kind].append(node[:8])
@@ -35,5 +35,5 @@ def check_node_ports_and_disks(storage: Sequence[Node], settings: Settings) -> N
         warn_of_network_disk(f"{directory} of node{'s' if len(ids) > 1 else ''} {', '.join(ids)}", kind)
 
 
-def _inspect_node(settings: Settings) -> tuple[str, str]:
+def _inspect_node_ports_and_disk(settings: Settings) -> tuple[str, str]:
     return inspect_ports_and_file_system(settings, ray.util.get_node_ip_address())

@@ -43,7 +43,7 @@ def running_processes() -> Iterator[ProcessInfo]:
             yield process
 
 
-def command_line_mentions(pid: int, temp_dir: str) -> bool:
+def command_line_contains(pid: int, temp_dir: str) -> bool:
     """Return whether the command line of process `pid` contains `temp_dir`.
 
     This tells a process of raylite's Ray node from an unrelated process that has reused its id.

@@ -80,7 +80,7 @@ def wait_for_results(calls: Sequence[Any], what: str) -> list[Any]:
         raise to_raylite_error(error, what) from error
 
 
-def successful_results(calls: Sequence[Any]) -> list[Any]:
+def gather_successful_call_results(calls: Sequence[Any]) -> list[Any]:
     """Return the results of those Ray calls that succeed within the time for an actor's start. Never raises."""
     done, _ = ray.wait(list(calls), num_returns=len(calls), timeout=limits.PROCESS_START_TIMEOUT_SECONDS)
     found: list[Any] = []
@@ -159,7 +159,7 @@ class NamedActorSpec(NamedTuple):
         while (handle := find_actor_handle(self.name)) is None:
             options = {**_ACTOR_OPTIONS, **self.options, "name": self.name}
             recipe = ActorStartRecipe(
-                _with_process_setup(self.actor_class),
+                _subclass_with_process_setup(self.actor_class),
                 options,
                 (actor_process.prepare_actor_process, self.name, *arguments),
             )
@@ -175,7 +175,7 @@ class NamedActorSpec(NamedTuple):
 
 
 @cache
-def _with_process_setup(kind: type) -> type:
+def _subclass_with_process_setup(kind: type) -> type:
     """Return a subclass of an actor class whose constructor first calls `prepare(name)` to set up the process.
 
     `prepare_actor_process` is a constructor argument, because other raylite releases unpickle the class too, and so it
@@ -223,7 +223,7 @@ def options_pinned_to_node(node: str) -> dict[str, Any]:
 
 _MAX_SPARE_WORKER_ATTEMPTS = 2
 """The maximum number of dummy tasks that are run to make Ray start an idle worker process."""
-_BUSY_LOAD_PER_CPU = 3
+_SPARE_WORKER_MAX_LOAD_PER_CPU = 3
 """The load average per CPU above which no spare Ray worker is started, as that would delay starting actors."""
 
 
@@ -238,12 +238,12 @@ async def ensure_spare_worker(marker: Path, run_task: Callable[[], Awaitable[boo
         marker: A file that each actor of the node touches when it asks for a spare process.
         run_task: Runs a task on this node in a worker that then exits, and returns whether Ray started that worker.
     """
-    if os.getloadavg()[0] > _BUSY_LOAD_PER_CPU * (os.cpu_count() or 1):
+    if os.getloadavg()[0] > _SPARE_WORKER_MAX_LOAD_PER_CPU * (os.cpu_count() or 1):
         return
     now = time.time()
-    touched = _modified_at(marker)
+    touched = _file_mtime_seconds(marker)
     await asyncio.sleep(max(0.0, touched + SPARE_WORKER_REQUEST_INTERVAL_SECONDS - now))
-    if _modified_at(marker) != touched:
+    if _file_mtime_seconds(marker) != touched:
         return
     try:
         _touch(marker)
@@ -259,7 +259,7 @@ def _touch(marker: Path) -> None:
     marker.touch()
 
 
-def _modified_at(marker: Path) -> float:
+def _file_mtime_seconds(marker: Path) -> float:
     """Return the file's modification time in seconds since 1970, or 0.0 if it cannot be read."""
     try:
         return marker.stat().st_mtime

@@ -11,7 +11,7 @@ import ray as _ray
 from ray.exceptions import RayActorError, RayError
 
 from raylite.actors.cluster import handle_cache, head, launch, nodes, restart_history
-from raylite.actors.cluster.actor_environment import ray_peers
+from raylite.actors.cluster.actor_environment import make_ray_peer_client
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.ray_actors import to_raylite_error
 from raylite.actors.core import messages as m
@@ -64,7 +64,7 @@ async def call_process(
         raise to_raylite_error(error, actor) from error
 
 
-peers: Final = ray_peers(call_process)
+peers: Final = make_ray_peer_client(call_process)
 """The client through which this process calls raylite's actors by name."""
 call: Final = peers.call
 """Calls a method of a named actor, which may be a hosted primary or replica. See `PeerActorClient.call`."""
@@ -81,7 +81,7 @@ def _look_up_handle(actor: str) -> Any:
     try:
         return ray.get_actor(actor, namespace=RAY_NAMESPACE)
     except ValueError:
-        plan = nodes.load_registry_plan() if actor == REGISTRY_ACTOR_NAME else None
+        plan = nodes.load_registry_start_args() if actor == REGISTRY_ACTOR_NAME else None
         if plan is None:
             raise Unreachable(describe_actor(actor), NOT_RUNNING_REASON) from None
         return launch.start_registry(plan, call_process)
@@ -94,7 +94,7 @@ async def _await_registry_reply(registry: Any, reply: Any) -> Any:
     """
     waiting = asyncio.ensure_future(reply)
     try:
-        while not (await asyncio.wait([waiting], timeout=limits.REGISTRY_WAIT_SECONDS))[0]:
+        while not (await asyncio.wait([waiting], timeout=limits.REGISTRY_RESPONSE_WAIT_SECONDS))[0]:
             check = _get_or_start_registry_hang_check(registry)  # it needs Ray's head, and the reply does not
             await asyncio.wait([waiting, check], return_when=asyncio.FIRST_COMPLETED)
             if check.done() and check.result():
@@ -127,7 +127,7 @@ async def _try_replace_hung_registry(registry: Any) -> bool:
 
 
 async def _replace_registry_if_hung(registry: Any) -> bool:
-    plan = await run_head_request(nodes.load_registry_plan)
+    plan = await run_head_request(nodes.load_registry_start_args)
     if plan is None:
         return False
     # Most processes never need the supervisor. Importing it takes too long for an event loop.

@@ -15,8 +15,8 @@ from raylite.actors.cluster import ray_private
 from raylite.policies.errors import ParameterError
 
 LOOPBACK = "127.0.0.1"
-NODE_IP_VARIABLE = "RAYLITE_NODE_IP"
-_MULTI_NODE_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # despite its name, Ray reads it on Linux too
+NODE_IP_ENV_VAR = "RAYLITE_NODE_IP"
+_MULTI_NODE_ENV_VAR = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # despite its name, Ray reads it on Linux too
 _LOOPBACK_ALIAS = "127.0.0.01"
 RAY_COMMAND = (sys.executable, "-c", f"from {__name__} import main; main()")
 """The command line that runs Ray's CLI with raylite's changes to the dashboard's and the raylet's commands."""
@@ -28,10 +28,10 @@ def node_ip() -> str:
     Raises:
         ParameterError: The variable does not hold an IPv4 address of this machine.
     """
-    given = os.environ.get(NODE_IP_VARIABLE) or LOOPBACK
+    given = os.environ.get(NODE_IP_ENV_VAR) or LOOPBACK
     if not _is_own_address(given):
         raise ParameterError(
-            f"{NODE_IP_VARIABLE}={given} is not an IPv4 address of this machine",
+            f"{NODE_IP_ENV_VAR}={given} is not an IPv4 address of this machine",
             "Set the variable to the address at which other machines reach this machine, "
             "or unset it to listen on loopback.",
         )
@@ -53,25 +53,25 @@ def node_environment(ip: str) -> dict[str, str]:
 
     Without them, Ray replaces a loopback address with the machine's external address.
     """
-    return {_MULTI_NODE_VARIABLE: "0" if ip == LOOPBACK else "1"}
+    return {_MULTI_NODE_ENV_VAR: "0" if ip == LOOPBACK else "1"}
 
 
 @contextmanager
-def allow_node_ip(ip: str) -> Generator[None]:
+def make_ray_accept_node_ip(ip: str) -> Generator[None]:
     """Make Ray accept `ip` for a node that this process starts or joins inside the block.
 
     The setting is undone afterwards, because the process may join a multi-node cluster later.
     """
-    variable = os.environ.get(_MULTI_NODE_VARIABLE)
+    variable = os.environ.get(_MULTI_NODE_ENV_VAR)
     os.environ.update(node_environment(ip))
     try:
-        with ray_private.override_constant("ENABLE_RAY_CLUSTER", ip != LOOPBACK):
+        with ray_private.override_ray_constant("ENABLE_RAY_CLUSTER", ip != LOOPBACK):
             yield
     finally:
         if variable is None:
-            del os.environ[_MULTI_NODE_VARIABLE]
+            del os.environ[_MULTI_NODE_ENV_VAR]
         else:
-            os.environ[_MULTI_NODE_VARIABLE] = variable
+            os.environ[_MULTI_NODE_ENV_VAR] = variable
 
 
 def with_loopback_alias(address: str) -> str:
@@ -97,7 +97,7 @@ def _without_usage_stats(command: list[str]) -> list[str]:
     return [command[0], "-P", *command[1:script], launcher, *command[script:]]
 
 
-def _with_joinable_gcs_address(command: list[str]) -> list[str]:
+def _with_loopback_alias_gcs_address(command: list[str]) -> list[str]:
     """Return the raylet's command with a loopback `--gcs-address` spelled as `with_loopback_alias` spells it.
 
     `ray.init("auto")` reads the head's address from that command.
@@ -124,11 +124,11 @@ def patch_ray_process_commands() -> AbstractContextManager[None]:
     """Adjust the commands of the dashboard and the raylet of a node that this process starts inside the block."""
     return ray_private.patch_process_commands(
         dashboard=_without_usage_stats,
-        raylet=lambda command: _with_dashboard_agent_port(_with_joinable_gcs_address(command)),
+        raylet=lambda command: _with_dashboard_agent_port(_with_loopback_alias_gcs_address(command)),
     )
 
 
 def main() -> None:
     """Run Ray's command line."""
     with patch_ray_process_commands():
-        ray_private.run_command_line()
+        ray_private.run_ray_cli()

@@ -181,7 +181,7 @@ def draining_nodes() -> dict[str, int]:
     return dict(_import_private_ray_module("ray._private.state").state.get_draining_nodes())
 
 
-def share_task_definition(task: Any) -> None:
+def deduplicate_task_definition(task: Any) -> None:
     """Make Ray store a remote function once. Otherwise each `ray.remote` call adds a copy to the GCS."""
     task._uuid = _SHARED_TASK_DEFINITION_UUID
 
@@ -218,7 +218,7 @@ def resolve_address(address: str) -> str:
 
 
 @contextmanager
-def override_constant(name: str, value: object) -> Generator[None]:
+def override_ray_constant(name: str, value: object) -> Generator[None]:
     """Override a setting that Ray read from the environment when it was imported, inside the block."""
     constants = _import_private_ray_module("ray._private.ray_constants")
     previous = getattr(constants, name)
@@ -256,6 +256,6 @@ def has_node_started(temp_dir: str) -> bool:
     return Path(temp_dir, "ray_current_cluster").exists()
 
 
-def run_command_line() -> None:
+def run_ray_cli() -> None:
     """Run the `ray` command in this process."""
     _import_private_ray_module("ray.scripts.scripts").main()

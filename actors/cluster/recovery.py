@@ -14,7 +14,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
-from raylite.actors.cold.recovery import archive_recovery_entry, plan_recovery
+from raylite.actors.cold.recovery import plan_recovery, upload_epoch_start_entry
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
@@ -54,7 +54,7 @@ def take_over_cold_storage(record: SystemRecord, address: str) -> None:
     mark = OwnerMarker(record.system_id, record.registry_id)
     marker.take_over_store(open_store(address), mark, record.predecessor)
     archive = open_archive(address, record.system_id, record.registry_id)
-    archive_recovery_entry(archive, record.rebuilt, SnapshotUpload(token_hex(8), boottime))
+    upload_epoch_start_entry(archive, record.rebuilt, SnapshotUpload(token_hex(8), boottime))
 
 
 def databases_missing_from_catalogue(address: str, known: Iterable[str]) -> list[str]:
@@ -69,7 +69,7 @@ def _build_recovered_system_record(address: str) -> SystemRecord:
     if not owner.registry_id:
         raise Corrupt(
             "cold storage",
-            f"marker file `{marker.FIRST_MARKER_NAME}`",
+            f"marker file `{marker.FIRST_OWNER_MARKER_NAME}`",
             "the file does not say where the catalogue of databases is stored",
         )
     rebuilt = plan_recovery(Archive(store, owner.registry_id))

@@ -15,7 +15,7 @@ from raylite.policies.restarts import Restart, history_with_restart, recent_rest
 
 _HISTORY_GCS_KEY: Final = b"restarts"
 _HISTORY_DECODER: Final = msgspec.msgpack.Decoder(tuple[Restart, ...])
-_store_executor: Final = DaemonExecutor(1, "raylite-restarts")
+_history_write_executor: Final = DaemonExecutor(1, "raylite-restarts")
 """The thread that writes the history of actor restarts to the GCS.
 
 There is only one, so that a process cannot overwrite its own entries. Two processes can still overwrite each other's
@@ -31,7 +31,7 @@ def read() -> tuple[Restart, ...]:
 
 def add(restart: Restart) -> None:
     """Append an actor's restart to the history in the GCS, on a background thread."""
-    _store_executor.submit(_store_restart, restart)
+    _history_write_executor.submit(_store_restart, restart)
 
 
 def _store_restart(restart: Restart) -> None:

@@ -31,13 +31,13 @@ from raylite.policies.system import RAY_NAMESPACE
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 _ACTOR_RECIPE_KEY_PREFIX: Final = "recipe/"
-_DEATH_CHECK_SECONDS: Final = 0.04
+_DEAD_ACTOR_POLL_SECONDS: Final = 0.04
 """The interval between checks for dead actors. A check reads locally cached states, and sends no request."""
-_RECIPE_SCAN_SECONDS: Final = 0.5
+_NEW_ACTOR_SCAN_INTERVAL_SECONDS: Final = 0.5
 """The interval at which the restarter reads the GCS to find newly started actors to watch."""
 RESTART_BACKOFF: Final = Backoff(0.5, 30.0)
 """Delays of the restarts of an actor that keeps failing soon after its start. Its first restart is immediate."""
-FAILURE_RESET_SECONDS: Final = 2.0
+BACKOFF_RESET_SECONDS: Final = 2.0
 """Time for which an actor must run before its earlier failures are forgotten."""
 
 
@@ -153,7 +153,8 @@ def restartable_actor_names(prefix: str, actors: RestarterBackend = RAY_RESTARTE
     Unlike Ray's list of actors, the result includes dead actors that await their restart.
     """
     return {
-        _parse_recipe_key(key)[0] for key in actors.kv_keys(f"{_ACTOR_RECIPE_KEY_PREFIX}{prefix}".encode())
+        _parse_actor_recipe_gcs_key(key)[0]
+        for key in actors.kv_keys(f"{_ACTOR_RECIPE_KEY_PREFIX}{prefix}".encode())
     }
 
 
@@ -198,8 +199,8 @@ class Restarter:
         while True:
             with contextlib.suppress(RayError):  # the next scan repeats what was left undone
                 self.refresh_watched_actors()
-            for _ in range(round(_RECIPE_SCAN_SECONDS / _DEATH_CHECK_SECONDS)):
-                time.sleep(_DEATH_CHECK_SECONDS)
+            for _ in range(round(_NEW_ACTOR_SCAN_INTERVAL_SECONDS / _DEAD_ACTOR_POLL_SECONDS)):
+                time.sleep(_DEAD_ACTOR_POLL_SECONDS)
                 with contextlib.suppress(RayError):
                     self.restart_dead_actors()
 
@@ -209,11 +210,11 @@ class Restarter:
         self._watched_processes = {
             key: self._watched_processes[key] for key in keys if key in self._watched_processes
         }
-        names = {_parse_recipe_key(key)[0] for key in keys}
+        names = {_parse_actor_recipe_gcs_key(key)[0] for key in keys}
         self._failure_counts = {name: count for name, count in self._failure_counts.items() if name in names}
         for key in keys:
             if key not in self._watched_processes:
-                name, actor_id = _parse_recipe_key(key)
+                name, actor_id = _parse_actor_recipe_gcs_key(key)
                 handle = self._backend.watch_actor(name)
                 is_same = handle is not None and self._backend.actor_id(handle) == actor_id
                 self._watched_processes[key] = _WatchedProcess(handle if is_same else None)
@@ -238,7 +239,7 @@ class Restarter:
         )
 
     def _handle_death(self, key: bytes, process: _WatchedProcess, now: float) -> None:
-        name, actor_id = _parse_recipe_key(key)
+        name, actor_id = _parse_actor_recipe_gcs_key(key)
         death = self._backend.death_reason(actor_id)
         if death is None:  # the GCS has freed the name, but has not recorded the death yet
             del self._watched_processes[key]  # the next scan looks again
@@ -248,7 +249,7 @@ class Restarter:
         if cause and process.restart_at is None:
             has_run = (
                 process.first_seen_alive_at is not None
-                and now - process.first_seen_alive_at >= FAILURE_RESET_SECONDS
+                and now - process.first_seen_alive_at >= BACKOFF_RESET_SECONDS
             )
             process.restart_at = now + self._count_failure(name, is_first=has_run)
             if now < process.restart_at:
@@ -281,6 +282,6 @@ class Restarter:
             return None
 
 
-def _parse_recipe_key(key: bytes) -> tuple[str, str]:
+def _parse_actor_recipe_gcs_key(key: bytes) -> tuple[str, str]:
     name, _, actor_id = key.decode().removeprefix(_ACTOR_RECIPE_KEY_PREFIX).rpartition("/")
     return name, actor_id

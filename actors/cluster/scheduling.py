@@ -8,7 +8,7 @@ from typing import Any
 
 from raylite.actors.cluster import nodes
 from raylite.policies.errors import Unreachable
-from raylite.policies.placement.storage_nodes import ranked_node_groups, serving_nodes
+from raylite.policies.placement.storage_nodes import nodes_for_starting_actors, ranked_node_groups
 from raylite.policies.system import STORAGE_NODE_LABEL, FollowerLocation, Node, NodeSuitability
 
 
@@ -38,10 +38,14 @@ def actor_placement_options(
     Raises:
         Unreachable: The cluster has no node that raylite may use.
     """
-    plan, alive, incompatible = nodes.load_registry_plan(), nodes.live_nodes(), nodes.incompatible_nodes()
+    plan, alive, incompatible = (
+        nodes.load_registry_start_args(),
+        nodes.live_nodes(),
+        nodes.version_mismatched_nodes(),
+    )
     held = {site.node for site in sites or (plan.sites if plan else ())}
     alive = [one for one in alive if one.id not in incompatible] or alive
-    serving = serving_nodes(alive, held, labelled=plan is not None and plan.goal.labelled)
+    serving = nodes_for_starting_actors(alive, held, labelled=plan is not None and plan.goal.labelled)
     if not serving:
         raise no_usable_node_error()
     choices = ranked_node_groups(serving, region, avoid, strictly=strictly, off_head=off_head)
@@ -55,10 +59,10 @@ def actor_placement_options(
 
 def storage_nodes() -> list[Node]:
     """Return the live nodes that have a follower, except draining and excluded ones if possible. Blocks."""
-    plan, alive = nodes.load_registry_plan(), nodes.live_nodes()
+    plan, alive = nodes.load_registry_start_args(), nodes.live_nodes()
     held = {site.node for site in plan.sites} if plan else set[str]()
     kept = [one for one in alive if one.id in held and one.suitability < NodeSuitability.EXCLUDED]
-    return kept or serving_nodes(alive, held)
+    return kept or nodes_for_starting_actors(alive, held)
 
 
 def no_usable_node_error() -> Unreachable:

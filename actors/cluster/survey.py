@@ -20,9 +20,9 @@ from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.followers import place_followers
 from raylite.policies.placement.storage_nodes import (
     ALL_USEFUL_NODES,
-    EMPTY_NODE_GOAL,
+    DEFAULT_STORAGE_NODE_GOAL,
     SCAN_FOLLOWER_NODES_ONLY,
-    ExtraNodeRequest,
+    ExtraFollowerNodeRequest,
     JournalScanScope,
     nodes_for_new_followers,
     updated_node_goal,
@@ -47,15 +47,15 @@ _UNUSED_AUTOSCALED_NODES_WARNING = (
 )
 
 
-def choose_follower_sites(
+def assign_followers_to_nodes(
     nodes: Sequence[Node],
     disks: DirectoryContentsByNode,
     known: Iterable[FollowerLocation],
     virtual: Sequence[str],
     *,
     spare: bool = False,
-    goal: StorageNodeGoal = EMPTY_NODE_GOAL,
-    growth: ExtraNodeRequest = ALL_USEFUL_NODES,
+    goal: StorageNodeGoal = DEFAULT_STORAGE_NODE_GOAL,
+    growth: ExtraFollowerNodeRequest = ALL_USEFUL_NODES,
 ) -> tuple[FollowerLocation, ...]:
     """Assign followers to nodes: one for each existing journal, one on each added node, and at least five in all.
 
@@ -91,7 +91,7 @@ def choose_follower_sites(
     return tuple(_assign_simulated_region(site, virtual) for site in sites) if virtual else sites
 
 
-def choose_follower_sites_at_startup(
+def assign_followers_at_startup(
     nodes: Sequence[Node],
     disks: DirectoryContentsByNode,
     virtual: Sequence[str],
@@ -108,7 +108,7 @@ def choose_follower_sites_at_startup(
     Raises:
         Unreachable: raylite may use no node.
     """
-    sites = choose_follower_sites(nodes, disks, (), virtual, spare=spare)
+    sites = assign_followers_to_nodes(nodes, disks, (), virtual, spare=spare)
     optional = {
         node.id
         for node in nodes
@@ -117,7 +117,7 @@ def choose_follower_sites_at_startup(
     has_others = any(node.id not in optional for node in usable_nodes(nodes))
     if not take_autoscaled and has_others and any(site.node in optional for site in sites):
         others = {node: one for node, one in disks.items() if node not in optional}
-        sites = choose_follower_sites(nodes, others, (), virtual, spare=spare)
+        sites = assign_followers_to_nodes(nodes, others, (), virtual, spare=spare)
         warnings.warn(_UNUSED_AUTOSCALED_NODES_WARNING, RuntimeWarning, stacklevel=2)
     if not sites:
         raise no_usable_node_error()
@@ -242,7 +242,7 @@ def scan_disks_and_start_followers(
     idle timer, so as few nodes as possible are scanned. The sites in the stored `RegistryStartArguments` are added to
     `sites`, because a restarted registry has only the arguments of its first start.
     """
-    plan = nodes.load_registry_plan()
+    plan = nodes.load_registry_start_args()
     assert plan is not None, "a registry is started with a plan"
     sites = tuple({site.follower: site for site in (*sites, *plan.sites)}.values())
     alive, held, failed = nodes.live_nodes(), {site.node for site in sites}, dict[str, str]()
@@ -269,7 +269,7 @@ def scan_disks_and_start_followers(
             first_registry_members=plan.first_members, next_follower_number=plan.next_follower
         ),
     }
-    placed = choose_follower_sites(
+    placed = assign_followers_to_nodes(
         alive, found, sites, settings.virtual, spare=spare, goal=goal, growth=scope.extra_nodes
     )
     there = [node for node in alive if any(site.node == node.id for site in placed)]
@@ -290,10 +290,12 @@ def scan_disks_and_start_followers(
         placed = tuple(site for site in placed if follower_number(site.follower) < known)
     for site in placed:
         if site not in sites:
-            _start_follower_at_site(site, start)
+            _start_follower_on_assigned_node(site, start)
     names = {site.follower for site in placed}
     everybody = (*placed, *(site for site in sites if site.follower not in names))
-    nodes.store_follower_sites(everybody, updated_node_goal(alive, {site.node for site in everybody}, goal))
+    nodes.store_follower_locations(
+        everybody, updated_node_goal(alive, {site.node for site in everybody}, goal)
+    )
 
     # A node that raylite does not need is no problem, unless it may have a missing journal.
     relevant = due if len(placed) < FOLLOWERS else held | wanted | {site.node for site in placed}
@@ -320,7 +322,7 @@ def describe_node_failures(failed: Mapping[str, str]) -> list[str]:
     return [f"node {node[:8]}: {why}" for node, why in sorted(failed.items())]
 
 
-def _start_follower_at_site(site: FollowerLocation, start: FollowerStarter) -> None:
+def _start_follower_on_assigned_node(site: FollowerLocation, start: FollowerStarter) -> None:
     """Start a follower on its assigned node.
 
     First kill the follower's old actor if Ray still lists it on another node id, as it may after a node's restart.

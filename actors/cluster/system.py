@@ -28,7 +28,7 @@ from raylite.actors.cluster import (
     survey,
     uv_run,
 )
-from raylite.actors.cold.recovery import recovered_log_base
+from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.core import messages as m
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
@@ -113,7 +113,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
             for one in processes.running_processes()
             if one.pid in self.pids or one.session_id in self.pids
         )
-        return [one.pid for one in started if processes.command_line_mentions(one.pid, self.temp_dir)]
+        return [one.pid for one in started if processes.command_line_contains(one.pid, self.temp_dir)]
 
     def check_stopped(self, path: Path) -> None:
         """Raise `Unreachable` if this cluster, which could not be joined, still has processes."""
@@ -183,13 +183,15 @@ def start_ray(address: str) -> None:
     if address == "local":
         ip = ray_node.node_ip()
         with (
-            ray_node.allow_node_ip(ip),
+            ray_node.make_ray_accept_node_ip(ip),
             ray_node.patch_ray_process_commands(),
             uv_run.skip_environment_copy(),
         ):
             _connect(address, {"object_store_memory": OBJECT_STORE_BYTES, "_node_ip_address": ip})
     elif ray_node.is_loopback_alias(address) or _is_loopback_only(address):
-        with ray_node.allow_node_ip(ray_node.LOOPBACK):  # the usual spelling, which TLS certificates name
+        with ray_node.make_ray_accept_node_ip(
+            ray_node.LOOPBACK
+        ):  # the usual spelling, which TLS certificates name
             _connect(f"{ray_node.LOOPBACK}:{address.rpartition(':')[2]}", {})
     else:
         _connect(address, {})
@@ -222,17 +224,17 @@ def _connect(address: str, options: dict[str, Any]) -> None:
         if address == "local":
             advice = "Look for the cause in Ray's logs, by default in /tmp/ray/session_latest/logs."
             raise Unreachable(
-                "Ray", f"could not start a local node: {_error_headline(error)}", advice
+                "Ray", f"could not start a local node: {_first_line_of_error(error)}", advice
             ) from error
         raise Unreachable(
             f"the Ray cluster at {address}",
-            f"could not connect: {_error_headline(error)}",
+            f"could not connect: {_first_line_of_error(error)}",
             "Check that the cluster is running. If RAY_ADDRESS is set, it must be `auto` or the HOST:PORT "
             "of the head node (Ray's default port is 6379).",
         ) from error
 
 
-def _error_headline(error: Exception) -> str:
+def _first_line_of_error(error: Exception) -> str:
     """Return the first line of Ray's message, without a last sentence that only introduces the following lines."""
     message = str(error).strip() or repr(error)
     line = message.splitlines()[0].rstrip()
@@ -258,7 +260,7 @@ def disconnect_from_ray() -> None:
 
 def running_system_settings() -> Settings | None:
     """Return the settings of the system in the connected Ray cluster, or None if no system runs there."""
-    plan = nodes.load_registry_plan()
+    plan = nodes.load_registry_start_args()
     return plan.settings if plan else None
 
 
@@ -298,7 +300,7 @@ def start_system(
     """
     checked_config(overrides, directory.read_config())  # fail before anything is changed
     if (
-        nodes.load_registry_plan() is None
+        nodes.load_registry_start_args() is None
     ):  # an earlier start may have been interrupted, even one of another system
         for left_over in (
             *ray_actors.list_running_or_restarting("follower:"),
@@ -317,9 +319,9 @@ def start_system(
         record.system_id, str(directory.path), key, regions, wan, tuple(virtual), address, hibernate_seconds,
         directory.update_retention_seconds(retention_seconds), directory.update_config(overrides),
     )  # fmt: skip
-    members = directory.registry_members()
+    members = directory.read_first_registry_members()
     # Until the registry has members, absent followers hold no data: they are left from an interrupted start.
-    sites, goal = survey.choose_follower_sites_at_startup(
+    sites, goal = survey.assign_followers_at_startup(
         live, held, virtual, spare=members is None, take_autoscaled=take_autoscaled
     )
     others = [] if virtual else [node for node in live if any(site.node == node.id for site in sites)]
@@ -331,8 +333,8 @@ def start_system(
         [one for one in live if one.id in {site.node for site in sites}], settings
     )
     started = {site.follower: launch.start_follower(site, settings, ray_calls.call_process) for site in sites}
-    routing = launch.start_routing(ray_calls.call_process, sites=sites)
-    ray_actors.successful_results([actor.endpoint.remote() for actor in started.values()])
+    routing = launch.start_routing_actor(ray_calls.call_process, sites=sites)
+    ray_actors.gather_successful_call_results([actor.endpoint.remote() for actor in started.values()])
     if members is None:
         if record.rebuilt is not None:
             recovery.take_over_cold_storage(record, address)
@@ -341,7 +343,7 @@ def start_system(
     plan = RegistryStartArguments(
         record, members, sites, settings, goal, members, survey.next_follower_number(held, sites)
     )
-    nodes.store_registry_plan(plan)
+    nodes.store_registry_start_args(plan)
     _start_registry_and_wait(plan, retry_seconds + 2 * extra_takeover_seconds(settings.config))
     ray_actors.wait_for_results([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
     return settings
@@ -378,7 +380,7 @@ def recover_system(
     """
     live, held = read_data_directories(directory, virtual, needs_all=bool(discarded))
     if discarded:
-        directory.move_system_aside(discarded)
+        directory.move_system_files_to_subfolder(discarded)
         nodes.move_system_files_aside([] if virtual else live, str(directory.path), discarded)
         live, held = read_data_directories(directory, virtual)
     recovery.begin_system_recovery(
@@ -489,7 +491,7 @@ def _choose_first_registry_members(
         )
         raise Unreachable("the registry", reason, _CHECK_NODES_ADVICE)
     members = Members(tuple(named))
-    directory.set_registry_members(members)
+    directory.store_first_registry_members(members)
     _store_metadata(live, directory, record, members, 0, len(live))
     return members
 
@@ -500,7 +502,7 @@ def _bootstrap_registry_log(record: SystemRecord, members: Members, started: Map
     Every start does this, because an earlier start may have been interrupted. A follower that has the log already keeps
     its members. Raises `Unreachable` if no quorum accepts the request and no follower has any entry.
     """
-    base = recovered_log_base(record.rebuilt, members) if record.rebuilt else None
+    base = log_start_after_recovery(record.rebuilt, members) if record.rebuilt else None
     requests = {
         one.follower: m.Bootstrap(record.registry_id, one.incarnation, members, base)
         for one in members.current
@@ -525,4 +527,4 @@ def _call_followers(
     actors: Mapping[str, Any], messages: Mapping[str, m.Bootstrap | m.InspectLog]
 ) -> list[object]:
     calls = [actor.ask.remote(encode_payload(messages[name])) for name, actor in actors.items()]
-    return [decode_payload(answer) for answer in ray_actors.successful_results(calls)]
+    return [decode_payload(answer) for answer in ray_actors.gather_successful_call_results(calls)]

@@ -13,18 +13,18 @@ from typing import Final
 
 from raylite.actors.cluster import ray_private
 
-_UV_RUN_VARIABLE: Final = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
-_skip_environment_copy_stack: Final[list[None]] = []
+_UV_RUN_RUNTIME_ENV_FLAG_NAME: Final = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+_active_skip_env_copy_contexts: Final[list[None]] = []
 
 
 @contextmanager
 def skip_environment_copy() -> Generator[None]:
     """Keep `ray.init` inside the block from copying the `uv run` environment. Child processes are not affected."""
-    _skip_environment_copy_stack.append(None)
+    _active_skip_env_copy_contexts.append(None)
     try:
         yield
     finally:
-        _skip_environment_copy_stack.pop()
+        _active_skip_env_copy_contexts.pop()
 
 
 def ray_init_context() -> AbstractContextManager[None]:
@@ -33,6 +33,6 @@ def ray_init_context() -> AbstractContextManager[None]:
     It has an effect only inside `skip_environment_copy`, and only if the user has not set
     `RAY_ENABLE_UV_RUN_RUNTIME_ENV`.
     """
-    if _skip_environment_copy_stack and _UV_RUN_VARIABLE not in os.environ:
-        return ray_private.override_constant(_UV_RUN_VARIABLE, False)
+    if _active_skip_env_copy_contexts and _UV_RUN_RUNTIME_ENV_FLAG_NAME not in os.environ:
+        return ray_private.override_ray_constant(_UV_RUN_RUNTIME_ENV_FLAG_NAME, False)
     return nullcontext()

@@ -16,7 +16,7 @@ from raylite.policies.errors import Error, Invalid, Overloaded, StorageFull, Unr
 from raylite.policies.system import Settings
 
 T = TypeVar("T")
-_MAX_WAITING_JOBS: Final = 4096
+_MAX_QUEUED_ARCHIVE_JOBS: Final = 4096
 """Limit on the cold storage jobs that wait in one `ArchiveWorker`. Only time travel queues more than a few."""
 
 
@@ -135,9 +135,10 @@ class ArchiveWorker:
                 raise _primary_stopped_error() from None
 
         self._archive_access.check_not_fenced()
-        if self._pending_job_count >= _MAX_WAITING_JOBS:
+        if self._pending_job_count >= _MAX_QUEUED_ARCHIVE_JOBS:
             raise Overloaded(
-                f"{_MAX_WAITING_JOBS:,} requests to cold storage are already waiting", _MAX_WAITING_JOBS
+                f"{_MAX_QUEUED_ARCHIVE_JOBS:,} requests to cold storage are already waiting",
+                _MAX_QUEUED_ARCHIVE_JOBS,
             )
         self._pending_job_count += 1
         try:

@@ -16,7 +16,7 @@ from raylite.actors.cold import names
 from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder, SegmentRange
 from raylite.actors.cold.manifest import Manifest, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
-from raylite.actors.cold.segment import IndexedChunk, SegmentIndex, encode_segment
+from raylite.actors.cold.segment import LogChunkIndexRecord, SegmentIndex, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import EmptyDatabasePageSource, PageSource, SnapshotUpload, write_snapshot
 from raylite.actors.cold.store import ObjectInfo, Store
@@ -37,7 +37,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
 
     Attributes:
         segment_chain: The log segments that follow the snapshot.
-        log_bytes: The size of the log segments that a restore reads in addition to the snapshot chunks.
+        log_bytes_after_snapshot: The size of the log segments that a restore reads in addition to the snapshot chunks.
         problems: Descriptions of corrupt objects and of a gap.
         first_segment_after_gap: The name of the first segment after a missing part of the log, or "" if nothing is
             missing.
@@ -46,7 +46,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
     newest_restore_point: RestorePoint
     manifest: Manifest
     segment_chain: SegmentChain
-    log_bytes: int
+    log_bytes_after_snapshot: int
     problems: tuple[str, ...] = ()
     first_segment_after_gap: str = ""
 
@@ -81,7 +81,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
         segments = len(self.segment_chain.ranges) + sum(
             len(one.segment_names) for one in self.manifest.ancestor_log_ranges
         )
-        return segments > most_segments or self.log_bytes > max(
+        return segments > most_segments or self.log_bytes_after_snapshot > max(
             self.manifest.snapshot_chunk_bytes, least_bytes
         )
 
@@ -216,9 +216,9 @@ class Archive:
             "`raylite time-travel info` shows the range that can be restored.",
         )
 
-    def find_last_entry_end(
+    def find_last_complete_entry(
         self, ranges: Sequence[SegmentRange], until_us: int | None = None
-    ) -> IndexedChunk | None:
+    ) -> LogChunkIndexRecord | None:
         """Return the index record of the last log chunk in `ranges` that completes a log entry, or None.
 
         Entries with a timestamp after `until_us`, in microseconds since 1970, are ignored.
@@ -287,7 +287,7 @@ class Archive:
     def _build_archive_state(
         self, manifest: Manifest, chain: SegmentChain, sizes: dict[str, int]
     ) -> ArchiveState:
-        last = self.find_last_entry_end(chain.ranges)
+        last = self.find_last_complete_entry(chain.ranges)
         state = manifest.snapshot_state
         newest = (
             RestorePoint(last.position, last.time_us) if last else RestorePoint(state.bookmark, state.time_us)
@@ -324,7 +324,7 @@ class Archive:
         chain = SegmentChainFinder(listed, self.segment_reader.read_index).find_chain_to(start, goal)
         if chain is None or not chain.ranges:
             return chain if start == goal else None
-        last = self.find_last_entry_end(chain.ranges[-1:])
+        last = self.find_last_complete_entry(chain.ranges[-1:])
         return chain if last and last.position == goal else None
 
 

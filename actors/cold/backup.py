@@ -28,7 +28,7 @@ def copy_store(source: Store, target: Store, on_progress: CopyProgressCallback) 
     continues. Raises `ForeignDirectory` if `target` belongs to another system, and the errors of both stores.
     """
     owner = marker.read_store_owner(source)
-    if target.read(marker.FIRST_MARKER_NAME) is not None:
+    if target.read(marker.FIRST_OWNER_MARKER_NAME) is not None:
         marker.check_owner_and_upgrade_format(target, owner.system_id)
     existing = {one.name for one in target.list(names.DATABASES_FOLDER)}
     manifests = [one for one in source.list(names.DATABASES_FOLDER) if names.is_manifest(one.name)]
@@ -41,8 +41,8 @@ def copy_store(source: Store, target: Store, on_progress: CopyProgressCallback) 
             copied_bytes += copied
             on_progress(copied_bytes, size)
     for one in (
-        *source.list(marker.LATER_MARKERS_FOLDER),
-        ObjectInfo(marker.FIRST_MARKER_NAME, 0, 0.0),
+        *source.list(marker.LATER_OWNER_MARKERS_FOLDER),
+        ObjectInfo(marker.FIRST_OWNER_MARKER_NAME, 0, 0.0),
     ):  # the first marker comes last, because a store without it has no owner
         _copy_object(source, target, one)
     return copied_bytes

@@ -17,7 +17,7 @@ from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_CATCH_UP_FINAL_ROUND_SECONDS
+from raylite.policies.limits import COLD_CATCH_UP_DONE_THRESHOLD_SECONDS
 
 
 def open_archive(address: str, system_id: str, database_id: str) -> Archive:
@@ -30,7 +30,7 @@ def open_archive(address: str, system_id: str, database_id: str) -> Archive:
     return Archive(store, database_id)
 
 
-def catch_up_to(
+def catch_up_file_to_entry(
     archive: Archive, generation: DatabaseFileGeneration, goal: Bookmark
 ) -> DatabaseFileGeneration:
     """Bring a database file to exactly the entry `goal` from cold storage, and return its `DatabaseFileGeneration`.
@@ -70,7 +70,7 @@ def catch_up(
                 f"the stored log has entries after bookmark {until}, so another primary has taken over",
             )
         generation = _apply_log_or_restore_file(archive, generation, goal)
-        if boottime() - began < COLD_CATCH_UP_FINAL_ROUND_SECONDS:
+        if boottime() - began < COLD_CATCH_UP_DONE_THRESHOLD_SECONDS:
             return generation
 
 

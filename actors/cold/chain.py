@@ -71,7 +71,7 @@ class SegmentChainFinder:
         self._segment_names = sorted(
             names, key=lambda one: (one.after_position.epoch, one.after_position.sequence, one.end_sort_key)
         )
-        self._start_positions = [
+        self._segment_start_positions = [
             (one.after_position.epoch, one.after_position.sequence) for one in self._segment_names
         ]
         self._running_max_end_positions = list(
@@ -118,13 +118,15 @@ class SegmentChainFinder:
         limit = (goal.epoch, goal.sequence, True) if goal else None
         ranges: list[tuple[SegmentRange, PositionSortKey]] = []
         for name in self._segments_covering(position):
-            if name.last_position.digest == position.digest or not self._segment_contains(name, position):
+            if name.last_position.digest == position.digest or not self._segment_contains_position(
+                name, position
+            ):
                 continue
             stops = [
                 (name.last_position, name.end_sort_key),
-                *self._other_segment_starts_within(name, position),
+                *self._find_overlapping_segment_starts(name, position),
             ]
-            if goal and limit and name.end_sort_key >= limit and self._segment_contains(name, goal):
+            if goal and limit and name.end_sort_key >= limit and self._segment_contains_position(name, goal):
                 stops.append((goal, limit))
             ranges += [
                 (SegmentRange(name, position, one), end) for one, end in stops if not limit or end <= limit
@@ -137,22 +139,22 @@ class SegmentChainFinder:
         There are normally at most two, unless segments overlap.
         """
         here = (position.epoch, position.sequence)
-        at = bisect_right(self._start_positions, here) - 1
+        at = bisect_right(self._segment_start_positions, here) - 1
         while at >= 0 and self._running_max_end_positions[at] >= here:
             if self._segment_names[at].end_sort_key[:2] >= here:
                 yield self._segment_names[at]
             at -= 1
 
-    def _other_segment_starts_within(
+    def _find_overlapping_segment_starts(
         self, name: SegmentName, position: Bookmark
     ) -> Iterable[tuple[Bookmark, PositionSortKey]]:
         """Yield the positions after `position`, inside the segment `name`, at which other segments start."""
-        first = bisect_left(self._start_positions, (position.epoch, position.sequence))
-        end = bisect_right(self._start_positions, name.end_sort_key[:2])
+        first = bisect_left(self._segment_start_positions, (position.epoch, position.sequence))
+        end = bisect_right(self._segment_start_positions, name.end_sort_key[:2])
         starts = {one.after_position.digest: one.after_position for one in self._segment_names[first:end]}
         for digest in (position.digest, name.after_position.digest, name.last_position.digest):
             starts.pop(digest, None)
-        if not starts or not self._segment_contains(name, position, needs_index=True):
+        if not starts or not self._segment_contains_position(name, position, needs_index=True):
             return
         index = self._segment_index_reader(name)
         for indexed in index.log_chunks[index.count_chunks_up_to(position) :]:
@@ -162,7 +164,9 @@ class SegmentChainFinder:
                     (indexed.position.epoch, indexed.position.sequence, indexed.is_last_in_entry),
                 )
 
-    def _segment_contains(self, name: SegmentName, position: Bookmark, *, needs_index: bool = False) -> bool:
+    def _segment_contains_position(
+        self, name: SegmentName, position: Bookmark, *, needs_index: bool = False
+    ) -> bool:
         if not needs_index and position.digest in (name.after_position.digest, name.last_position.digest):
             return True
         try:

@@ -35,8 +35,8 @@ from raylite.policies.limits import COLD_TEMP_FILE_EXPIRY_SECONDS, OBJECT_STORE_
 
 T = TypeVar("T")
 
-TEMPORARY_FOLDER: Final = "tmp"
-_MAX_REMEMBERED_FSYNCED_FOLDERS: Final = 4096
+PARTIAL_OBJECTS_FOLDER: Final = "tmp"
+_FSYNCED_FOLDER_CACHE_SIZE: Final = 4096
 """The maximum number of folders that a store remembers as fsynced. A forgotten folder is just fsynced again."""
 _MAX_OWNER_MARKER_BYTES: Final = 4096
 """An upper bound on the size of the marker object, which records the system that owns a store."""
@@ -80,7 +80,7 @@ class FolderStore(StoreWithTimeouts):
         self._fsync_calls = syncs or FsyncCalls()
         self._lock = threading.Lock()
         self._fsynced_folders: set[Path] = set()
-        self._owner_marker_content, self._owner_marker_path = b"", str(path / marker.FIRST_MARKER_NAME)
+        self._owner_marker_content, self._owner_marker_path = b"", str(path / marker.FIRST_OWNER_MARKER_NAME)
         self._call_with_timeout(self._remove_stale_temporary_files)
 
     def put(self, name: str, data: bytes) -> None:
@@ -171,7 +171,7 @@ class FolderStore(StoreWithTimeouts):
         self._owner_marker_content = found
 
     def _put(self, name: str, data: bytes) -> None:
-        target, temporary = self._object_path(name), self._path / TEMPORARY_FOLDER / token_hex(8)
+        target, temporary = self._object_path(name), self._path / PARTIAL_OBJECTS_FOLDER / token_hex(8)
         with contextlib.ExitStack() as undo:
             temporary.parent.mkdir(parents=True, exist_ok=True)
             with temporary.open("xb") as file:
@@ -194,13 +194,13 @@ class FolderStore(StoreWithTimeouts):
         folder.mkdir(exist_ok=True)
         self._fsync_calls.fsync_folder(folder.parent)
         with self._lock:
-            if len(self._fsynced_folders) >= _MAX_REMEMBERED_FSYNCED_FOLDERS:
+            if len(self._fsynced_folders) >= _FSYNCED_FOLDER_CACHE_SIZE:
                 self._fsynced_folders.clear()
             self._fsynced_folders.add(folder)
 
     def _remove_stale_temporary_files(self) -> None:
         """Remove temporary files that are so old that their writer must have died."""
-        folder = self._path / TEMPORARY_FOLDER
+        folder = self._path / PARTIAL_OBJECTS_FOLDER
         if not folder.is_dir():
             return
         for path in folder.iterdir():

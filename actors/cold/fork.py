@@ -28,7 +28,7 @@ from raylite.policies.bookmark import Bookmark, extend_log_digest, initial_bookm
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
 
-_PIN_MAGIC: Final = b"RLCP"
+_RETENTION_PIN_MAGIC: Final = b"RLCP"
 
 
 class ForkRetentionPin(msgspec.Struct, frozen=True, array_like=True):
@@ -60,11 +60,11 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     deadline = clock() + COLD_SNAPSHOT_TIMEOUT_SECONDS
     plan = archive.plan_restore(goal)
     manifest = _build_fork_manifest(archive, plan, fork_id)
-    pin = encode_envelope(_PIN_MAGIC, ForkRetentionPin(fork_id, str(goal)))
+    pin = encode_envelope(_RETENTION_PIN_MAGIC, ForkRetentionPin(fork_id, str(goal)))
     for owner in sorted(manifest.ancestor_database_ids):
-        archive.store.put(names.fork_pin_name(owner, fork_id), pin)
+        archive.store.put(names.fork_retention_pin_name(owner, fork_id), pin)
         # Without the pin, retention would delete objects that the fork needs.
-        fetch_object(archive.store, names.fork_pin_name(owner, fork_id))
+        fetch_object(archive.store, names.fork_retention_pin_name(owner, fork_id))
     _check_source_snapshot(archive, plan)
     if clock() > deadline:
         raise Unreachable(
@@ -76,7 +76,7 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
 
 def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifest:
     parent, ranges = plan.manifest, plan.segment_chain.ranges
-    last = archive.find_last_entry_end(ranges)
+    last = archive.find_last_complete_entry(ranges)
     time_us = last.time_us if last else parent.snapshot_state.time_us
     tails, part = [*parent.ancestor_log_ranges], list[str]()
     sizes = (

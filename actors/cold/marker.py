@@ -22,8 +22,8 @@ from raylite.actors.cold.store import Store
 from raylite.policies.errors import ForeignDirectory, NotAllowed, StorageFull, Unreachable
 from raylite.policies.versions import DATA_FORMAT_VERSION
 
-FIRST_MARKER_NAME: Final = "system"
-LATER_MARKERS_FOLDER: Final = "successors"
+FIRST_OWNER_MARKER_NAME: Final = "system"
+LATER_OWNER_MARKERS_FOLDER: Final = "successors"
 _MAGIC: Final = b"RLCY"
 
 
@@ -51,7 +51,7 @@ def claim_store(store: Store, marker: OwnerMarker) -> None:
     Raises `ForeignDirectory` if another system owns the store, and the store's errors.
     """
     find_store_owner(store)  # refuses an unknown format before anything is written
-    store.put(FIRST_MARKER_NAME, _encode_marker(marker))
+    store.put(FIRST_OWNER_MARKER_NAME, _encode_marker(marker))
     check_store_owner(store, marker.system_id)
 
 
@@ -111,14 +111,14 @@ def _encode_marker(marker: OwnerMarker) -> bytes:
 
 
 def _read_current_marker(store: Store) -> _CurrentOwnerMarker | None:
-    successors = store.list(LATER_MARKERS_FOLDER)
-    name = successors[-1].name if successors else FIRST_MARKER_NAME
+    successors = store.list(LATER_OWNER_MARKERS_FOLDER)
+    name = successors[-1].name if successors else FIRST_OWNER_MARKER_NAME
     data = store.read(name)
     if data is None:
         return None
     marker = decode_object(_MAGIC, data, OwnerMarker, f"{store.address}/{name}", DATA_FORMAT_VERSION)
     return _CurrentOwnerMarker(
-        marker, envelope_version(data), f"{LATER_MARKERS_FOLDER}/{len(successors) + 1:08x}"
+        marker, envelope_version(data), f"{LATER_OWNER_MARKERS_FOLDER}/{len(successors) + 1:08x}"
     )
 
 

@@ -18,7 +18,7 @@ PositionSortKey = tuple[int, int, bool]
 
 SNAPSHOT_CHUNK_DIGEST_BYTES: Final = 32
 DATABASES_FOLDER: Final = "databases"
-CLOCK_RECORDS_FOLDER: Final = "times"
+STORE_CLOCK_READINGS_FOLDER: Final = "times"
 _DATABASE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _UPLOAD_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
 _TIMESTAMP_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
@@ -65,28 +65,28 @@ def snapshot_chunk_folder(database_id: str) -> str:
     return f"{archive_folder(database_id)}/chunks"
 
 
-def fork_pin_folder(database_id: str) -> str:
+def fork_retention_pin_folder(database_id: str) -> str:
     """Return the folder of a database's pins: objects that forks write to stop retention from deleting shared data."""
     return f"{archive_folder(database_id)}/forks"
 
 
-def fork_pin_name(database_id: str, fork_id: str) -> str:
+def fork_retention_pin_name(database_id: str, fork_id: str) -> str:
     """Return the name of the pin object that stops retention from deleting what a fork needs of `database_id`."""
     archive_folder(fork_id)
-    return f"{fork_pin_folder(database_id)}/{fork_id}"
+    return f"{fork_retention_pin_folder(database_id)}/{fork_id}"
 
 
-def fork_id_of_pin(pin: str) -> str:
+def fork_id_of_retention_pin(pin: str) -> str:
     """Return the id of the fork that wrote the pin with this object name."""
     return pin.rpartition("/")[2]
 
 
-def clock_record_name(seconds: float) -> str:
+def store_clock_reading_name(seconds: float) -> str:
     """Return the name of an empty object that records a reading of the store's clock, in seconds since 1970."""
-    return f"{CLOCK_RECORDS_FOLDER}/{int(seconds):016x}"
+    return f"{STORE_CLOCK_READINGS_FOLDER}/{int(seconds):016x}"
 
 
-def parse_clock_record_name(name: str) -> float:
+def parse_store_clock_reading_name(name: str) -> float:
     """Return the reading of the store's clock that an object's name records. Raise `Corrupt` if the name is invalid."""
     return float(_parse_time(name.rpartition("/")[2], name))
 

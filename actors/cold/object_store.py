@@ -47,7 +47,7 @@ from raylite.policies.limits import MAX_HUNG_OBJECT_STORE_CALLS
 
 T = TypeVar("T")
 
-_CLOCK_PROBE_FOLDER: Final = "clock"
+_STORE_CLOCK_PROBE_FOLDER: Final = "clock"
 _MAX_ERROR_MESSAGE_CHARACTERS: Final = 300
 _MAX_REQUEST_RETRIES: Final = 3
 _OBJECTS_PER_LIST_PAGE: Final = 1000
@@ -55,7 +55,7 @@ _MAX_READ_OFFSET: Final = 1 << 62
 _OS_ERROR_PATTERN: Final = re.compile(r"\(os error (\d+)\)")
 _PROVIDER_ERROR_PATTERN: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
 _NO_BUCKET_PATTERN: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
-_PRECONDITION_FAILED: Final = "412 Precondition Failed"
+_HTTP_PRECONDITION_FAILED_TEXT: Final = "412 Precondition Failed"
 _PUT_CONFLICT_BACKOFF: Final = Backoff(PUT_CONFLICT_RETRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS)
 _DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _ACCESS_DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
@@ -83,9 +83,9 @@ class StoreWithTimeouts(Store):
 
         The probe is then deleted.
         """
-        name = f"{_CLOCK_PROBE_FOLDER}/{token_hex(8)}"
+        name = f"{_STORE_CLOCK_PROBE_FOLDER}/{token_hex(8)}"
         self.put(name, b"raylite")
-        probes = self.list(_CLOCK_PROBE_FOLDER)
+        probes = self.list(_STORE_CLOCK_PROBE_FOLDER)
         now = next((one.modified_at for one in probes if one.name == name), None)
         if now is None:
             raise Unreachable(
@@ -146,7 +146,7 @@ class ObjectStore(StoreWithTimeouts):
             obstore.put(self._backend, name, data, mode="create", use_multipart=False)
         except AlreadyExistsError as error:
             # obstore raises this for 409 too, which on S3 only says that another request was in progress.
-            return _PRECONDITION_FAILED in str(error) or self._exists(name)
+            return _HTTP_PRECONDITION_FAILED_TEXT in str(error) or self._exists(name)
         return True
 
     def _exists(self, name: str) -> bool:
@@ -337,7 +337,7 @@ class BackgroundCall(Generic[T]):
         self.done_event = machine.current_machine.new_event()
         self.is_abandoned = False
         self._function, self._on_ended = call, ended
-        self._results: list[T] = []
+        self._return_value_holder: list[T] = []
         self._error: BaseException | None = None
         start(self._run)
 
@@ -350,11 +350,11 @@ class BackgroundCall(Generic[T]):
         """Return the call's result or raise its error. `done_event` must be set."""
         if self._error is not None:
             raise self._error
-        return self._results[0]
+        return self._return_value_holder[0]
 
     def _run(self) -> None:
         try:
-            self._results.append(self._function())
+            self._return_value_holder.append(self._function())
         except BaseException as error:  # noqa: BLE001 - raised again in the thread that waits
             self._error = error
         finally:

@@ -121,7 +121,7 @@ def check_integrity(path: Path, extensions: ExtensionFactories) -> list[str]:
 
 
 _COMPARE_BUFFER_BYTES: Final = 256 * PAGE_SIZE
-_VOLATILE_HEADER_RANGES: Final = ((18, 20), (24, 28), (40, 44), (92, 100))
+_IGNORED_SQLITE_HEADER_RANGES: Final = ((18, 20), (24, 28), (40, 44), (92, 100))
 """The byte ranges of page 1 that SQLite changes when it copies a database, and that a comparison ignores.
 
 They hold the journal mode, counters, and SQLite's version.
@@ -193,12 +193,12 @@ def _read_comparable_pages(path: Path) -> Iterator[bytes]:
         first = True
         while data := file.read(_COMPARE_BUFFER_BYTES):
             if first:
-                data, first = _zero_volatile_header_bytes(data), False
+                data, first = _zero_ignored_header_bytes(data), False
             yield from (data[at : at + PAGE_SIZE] for at in range(0, len(data), PAGE_SIZE))
 
 
-def _zero_volatile_header_bytes(data: bytes) -> bytes:
+def _zero_ignored_header_bytes(data: bytes) -> bytes:
     head = bytearray(data)
-    for begin, end in _VOLATILE_HEADER_RANGES:
+    for begin, end in _IGNORED_SQLITE_HEADER_RANGES:
         head[begin:end] = bytes(end - begin)
     return bytes(head)

@@ -17,11 +17,11 @@ from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonE
 
 _UPLOAD_EXECUTOR: Final = DaemonExecutor(16, "cold-upload")
 _RESTORE_EXECUTOR: Final = DaemonExecutor(8, "cold-restore")
-_READ_EXECUTOR: Final = DaemonExecutor(8, "cold-read")
-_QUERY_EXECUTOR: Final = DaemonExecutor(16, "cold-query")
+_TIME_TRAVEL_AND_FORK_EXECUTOR: Final = DaemonExecutor(8, "cold-read")
+_HISTORICAL_QUERY_EXECUTOR: Final = DaemonExecutor(16, "cold-query")
 _MAINTENANCE_EXECUTOR: Final = DaemonExecutor(4, "cold-maintenance")
 _RESTORE_CHECK_EXECUTOR: Final = DaemonExecutor(2, "cold-drill")
-_MAX_RESTORE_CHECK_SLOT_HOLD_SECONDS: Final = 3600.0
+_TEST_RESTORE_SLOT_TIMEOUT_SECONDS: Final = 3600.0
 """How long a test restore may hold its slot and delay other test restores. After that it continues without a slot."""
 
 
@@ -35,14 +35,14 @@ def create_restore_executor() -> ConcurrencyLimitedExecutor:
     return ConcurrencyLimitedExecutor(_RESTORE_EXECUTOR)
 
 
-def create_read_executor() -> ConcurrencyLimitedExecutor:
+def create_archive_read_executor() -> ConcurrencyLimitedExecutor:
     """Return an executor with a limited share of threads, for one database's time travel and forks."""
-    return ConcurrencyLimitedExecutor(_READ_EXECUTOR, 2)
+    return ConcurrencyLimitedExecutor(_TIME_TRAVEL_AND_FORK_EXECUTOR, 2)
 
 
-def create_query_executor() -> ConcurrencyLimitedExecutor:
+def create_historical_query_executor() -> ConcurrencyLimitedExecutor:
     """Return an executor with a limited share of threads, for one database's slow historical queries and checks."""
-    return ConcurrencyLimitedExecutor(_QUERY_EXECUTOR, 8)
+    return ConcurrencyLimitedExecutor(_HISTORICAL_QUERY_EXECUTOR, 8)
 
 
 def create_maintenance_executor() -> ConcurrencyLimitedExecutor:
@@ -60,7 +60,7 @@ async def acquire_restore_check_slot() -> AsyncGenerator[None]:
 
     def hold() -> None:
         loop.call_soon_threadsafe(granted.set)
-        finished.wait(_MAX_RESTORE_CHECK_SLOT_HOLD_SECONDS)
+        finished.wait(_TEST_RESTORE_SLOT_TIMEOUT_SECONDS)
 
     holding = loop.run_in_executor(_RESTORE_CHECK_EXECUTOR, hold)
     try:

@@ -20,7 +20,7 @@ from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
-from raylite.actors.core.entry_writer import EntryWriter, NewChunk
+from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log_index import LogBase
 from raylite.policies.bookmark import Bookmark, initial_bookmark
@@ -148,7 +148,9 @@ def plan_recovery(archive: Archive) -> RecoveryPoint:
     return RecoveryPoint(str(initial_bookmark(archive.database_id)), 0, (), epoch)
 
 
-def archive_recovery_entry(archive: Archive, rebuilt: RecoveryPoint, snapshot_upload: SnapshotUpload) -> None:
+def upload_epoch_start_entry(
+    archive: Archive, rebuilt: RecoveryPoint, snapshot_upload: SnapshotUpload
+) -> None:
     """Upload the empty log entry that starts a recovered database's new epoch.
 
     Idempotent. Raises as `Archive.upload_segment`.
@@ -156,17 +158,17 @@ def archive_recovery_entry(archive: Archive, rebuilt: RecoveryPoint, snapshot_up
     after = Bookmark.parse(rebuilt.bookmark)
     if after == initial_bookmark(archive.database_id):
         archive.upload_empty_snapshot(snapshot_upload)
-    entry = _build_recovery_entry(rebuilt)
+    entry = _build_epoch_start_entry(rebuilt)
     assert isinstance(entry.data_source, bytes), "an entry without pages is one log chunk"
     archive.upload_segment(after, [entry.data_source])
 
 
-def recovered_log_base(rebuilt: RecoveryPoint, members: Members) -> LogBase:
+def log_start_after_recovery(rebuilt: RecoveryPoint, members: Members) -> LogBase:
     """Return the point at which the followers' logs start after a database is recovered from cold storage.
 
     It lies just after the empty entry that begins the new epoch.
     """
-    position = _build_recovery_entry(rebuilt).position
+    position = _build_epoch_start_entry(rebuilt).position
     return LogBase(position, members, (*rebuilt.epochs, (position.epoch, position.sequence)), rebuilt.time_us)
 
 
@@ -185,9 +187,9 @@ def read_archived_history(archive: Archive) -> LogHistory | None:
         return None
 
 
-def _build_recovery_entry(rebuilt: RecoveryPoint) -> NewChunk:
+def _build_epoch_start_entry(rebuilt: RecoveryPoint) -> NewlyWrittenChunk:
     after, time_us = Bookmark.parse(rebuilt.bookmark), rebuilt.time_us
-    return EntryWriter(rebuilt.epoch, after, time_us, lambda: time_us).create_empty_entry(
+    return LogEntryWriter(rebuilt.epoch, after, time_us, lambda: time_us).create_empty_entry(
         version=rebuilt.piece_version
     )
 

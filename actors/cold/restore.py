@@ -183,7 +183,7 @@ class _FileRestorer:
         This is not called for the log chunks that a fork inherits from its ancestors.
         """
         self._idempotency_keys.add_encoded_outcomes(chunk.position.sequence, outcomes)
-        self._last_timestamp_us = chunk.time_us
+        self._last_timestamp_us = chunk.unix_time_us
         if not self._epoch_starts or self._epoch_starts[-1][0] != chunk.position.epoch:
             record_epoch_start(self._epoch_starts, chunk.position)
         self._members = chunk.new_members or self._members

@@ -38,16 +38,16 @@ class RetentionResult(msgspec.Struct, frozen=True):
     """The result of one retention pass, with the numbers of deleted objects.
 
     Attributes:
-        base_snapshot_name: The snapshot from which history is kept, or "" if none is old enough. Only objects before it
-            were deleted.
+        oldest_kept_snapshot_name: The snapshot from which history is kept, or "" if none is old enough. Only objects
+            before it were deleted.
         failure_reason: Why the pass stopped early, or "".
         corrupt_object_names: The names of the corrupt objects that the pass found.
     """
 
-    deleted_snapshots: int = 0
-    deleted_segments: int = 0
-    deleted_snapshot_chunks: int = 0
-    base_snapshot_name: str = ""
+    deleted_snapshot_count: int = 0
+    deleted_segment_count: int = 0
+    deleted_snapshot_chunk_count: int = 0
+    oldest_kept_snapshot_name: str = ""
     failure_reason: str = ""
     corrupt_object_names: tuple[str, ...] = ()
 
@@ -75,7 +75,7 @@ class RetentionPass:
         self._store = archive.store
         self.verified_snapshot_name = checked
 
-    def delete_expired(self) -> RetentionResult:
+    def delete_expired_history(self) -> RetentionResult:
         """Delete the snapshots and log segments that are older than the retention period and no longer needed.
 
         See `update_retention_reference_time` for how their age is measured.
@@ -97,14 +97,14 @@ class RetentionPass:
         try:
             archive_state = self._archive.inspect()
             base = (
-                self._find_base_snapshot(archive_state, now - self._retention_seconds)
+                self._find_oldest_snapshot_to_keep(archive_state, now - self._retention_seconds)
                 if archive_state
                 else None
             )
             if (
                 base is not None
                 and base.snapshot_state.name != self.verified_snapshot_name
-                and self._has_objects_before(base)
+                and self._has_objects_before_snapshot(base)
             ):
                 verify_snapshot_objects(self._archive, base)
                 self.verified_snapshot_name = base.snapshot_state.name
@@ -114,7 +114,9 @@ class RetentionPass:
             return RetentionResult(failure_reason="; ".join(archive_state.problems))
         return self._delete_expired_objects(base, now)
 
-    def _find_base_snapshot(self, archive_state: ArchiveState | None, horizon: float) -> Manifest | None:
+    def _find_oldest_snapshot_to_keep(
+        self, archive_state: ArchiveState | None, horizon: float
+    ) -> Manifest | None:
         """Return the newest snapshot written no later than `horizon` after which the archived log has no gap."""
         for name, one in reversed(self._archive.list_snapshots()):
             if archive_state is None or one.modified_at > horizon:
@@ -125,7 +127,7 @@ class RetentionPass:
                 return read_manifest(self._store, name)
         return None
 
-    def _has_objects_before(self, base: Manifest) -> bool:
+    def _has_objects_before_snapshot(self, base: Manifest) -> bool:
         """Return whether any snapshot or log segment precedes the snapshot `base`.
 
         If so, `base` must be verified before they are deleted.
@@ -148,12 +150,12 @@ class RetentionPass:
         except Corrupt as error:
             return RetentionResult(
                 snapshots,
-                base_snapshot_name=kept_from,
+                oldest_kept_snapshot_name=kept_from,
                 failure_reason=error.summary,
                 corrupt_object_names=(error.where,),
             )
         if needed is None:
-            return RetentionResult(snapshots, base_snapshot_name=kept_from)
+            return RetentionResult(snapshots, oldest_kept_snapshot_name=kept_from)
         segments = self._delete_unneeded_objects(self._expired_segments(base, horizon), needed)
         snapshot_chunks = self._delete_unneeded_objects(self._old_snapshot_chunks(now), needed)
         return RetentionResult(snapshots, segments, snapshot_chunks, kept_from)
@@ -192,8 +194,8 @@ def update_retention_reference_time(store: Store, now: float) -> float | None:
     """
     found: list[tuple[float, str]] = []
     has_recent_record = False
-    for one in store.list(names.CLOCK_RECORDS_FOLDER):
-        recorded = names.parse_clock_record_name(one.name)
+    for one in store.list(names.STORE_CLOCK_READINGS_FOLDER):
+        recorded = names.parse_store_clock_reading_name(one.name)
         if recorded > now + 1:  # recorded by a clock that was ahead and has been corrected
             store.delete(one.name)
         elif one.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
@@ -201,7 +203,7 @@ def update_retention_reference_time(store: Store, now: float) -> float | None:
         else:
             found.append((recorded, one.name))
     if not has_recent_record:
-        store.put(names.clock_record_name(now), b"")
+        store.put(names.store_clock_reading_name(now), b"")
     for _, name in sorted(found)[:-1]:
         store.delete(name)
     return max(found)[0] if found else None
@@ -236,9 +238,9 @@ def find_needed_objects(store: Store, database_id: str, now: float) -> set[str] 
     """
     needed = objects_in_manifests(store, database_id)
     own = f"{names.archive_folder(database_id)}/"
-    found = list_fork_pins(store, database_id)
+    found = list_fork_retention_pins(store, database_id)
     for pin in found:
-        named = objects_in_manifests(store, names.fork_id_of_pin(pin.name))
+        named = objects_in_manifests(store, names.fork_id_of_retention_pin(pin.name))
         if any(name.startswith(own) for name in named):
             needed |= named
         elif pin.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
@@ -247,7 +249,7 @@ def find_needed_objects(store: Store, database_id: str, now: float) -> set[str] 
             store.delete(pin.name)
     # A fork that wrote its pin meanwhile may depend on a manifest that was read above, or was just deleted.
     known = {one.name for one in found}
-    return needed if all(one.name in known for one in list_fork_pins(store, database_id)) else None
+    return needed if all(one.name in known for one in list_fork_retention_pins(store, database_id)) else None
 
 
 def objects_in_manifests(store: Store, database_id: str) -> set[str]:
@@ -261,9 +263,9 @@ def objects_in_manifests(store: Store, database_id: str) -> set[str]:
     return found
 
 
-def list_fork_pins(store: Store, database_id: str) -> list[ObjectInfo]:
+def list_fork_retention_pins(store: Store, database_id: str) -> list[ObjectInfo]:
     """List a database's pins: the objects that forks have written to stop retention from deleting shared data."""
-    return store.list(names.fork_pin_folder(database_id))
+    return store.list(names.fork_retention_pin_folder(database_id))
 
 
 def delete_archive(store: Store, database_id: str, now: float) -> bool:
@@ -281,11 +283,11 @@ def delete_archive(store: Store, database_id: str, now: float) -> bool:
         store.delete(str(name))
     # After an interruption here, the ancestors' own retention deletes the leftover pins.
     for owner in sorted(owners):
-        store.delete(names.fork_pin_name(owner, database_id))
+        store.delete(names.fork_retention_pin_name(owner, database_id))
     needed = find_needed_objects(store, database_id, now)
     if needed is None:
         return False
-    kept = needed.union(one.name for one in list_fork_pins(store, database_id))
+    kept = needed.union(one.name for one in list_fork_retention_pins(store, database_id))
     for one in store.list(names.archive_folder(database_id)):
         if one.name not in kept:
             store.delete(one.name)
@@ -300,8 +302,8 @@ def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set
     An old pin is deleted if its fork has no objects.
     """
     found: set[str] = set()
-    for pin in (pin for one in known for pin in list_fork_pins(store, one)):
-        fork_id = names.fork_id_of_pin(pin.name)
+    for pin in (pin for one in known for pin in list_fork_retention_pins(store, one)):
+        fork_id = names.fork_id_of_retention_pin(pin.name)
         if pin.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
             continue
         if not store.list(names.archive_folder(fork_id)):

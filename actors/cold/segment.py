@@ -32,7 +32,7 @@ MAGIC: Final = b"RLCS"
 TRAILER_BYTES: Final = CHECKSUM_BYTES
 
 
-class IndexedChunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LogChunkIndexRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The record of one log chunk in a segment's index.
 
     Attributes:
@@ -68,7 +68,7 @@ class SegmentIndex(msgspec.Struct, frozen=True, array_like=True):
 
     database_id: str
     after_position: Bookmark
-    log_chunks: tuple[IndexedChunk, ...]
+    log_chunks: tuple[LogChunkIndexRecord, ...]
     blocks: tuple[CompressedBlock, ...]
 
     @property
@@ -120,7 +120,7 @@ def encode_segment(database_id: str, after: Bookmark, chunks: Sequence[bytes]) -
 
     Raises `Corrupt` if they are not consecutive. The same log chunks always give the same object name.
     """
-    log_chunks: list[IndexedChunk] = []
+    log_chunks: list[LogChunkIndexRecord] = []
     blocks: list[CompressedBlock] = []
     frames: list[bytes] = []
     position, offset = after, 0
@@ -194,17 +194,19 @@ def _group_into_blocks(chunks: Sequence[bytes]) -> Iterator[list[bytes]]:
         yield group
 
 
-def _build_index_record(previous: Bookmark, encoded: bytes, block: int, offset: int) -> IndexedChunk:
+def _build_index_record(previous: Bookmark, encoded: bytes, block: int, offset: int) -> LogChunkIndexRecord:
     header, _ = decode_header(encoded)
     position = parse_chunk_metadata(previous, encoded).position
-    return IndexedChunk(
-        position, header.index_in_entry, header.is_last_in_entry, header.time_us, header.page_size,
+    return LogChunkIndexRecord(
+        position, header.index_in_entry, header.is_last_in_entry, header.unix_time_us, header.page_size,
         header.database_page_count,
         block, offset, len(encoded),
     )  # fmt: skip
 
 
-def _check_chunk_against_index(previous: Bookmark, encoded: bytes, indexed: IndexedChunk, where: str) -> None:
+def _check_chunk_against_index(
+    previous: Bookmark, encoded: bytes, indexed: LogChunkIndexRecord, where: str
+) -> None:
     check_version(encoded, f"a log entry in cold storage object {where}")
     try:
         actual = _build_index_record(previous, encoded, indexed.block_index, indexed.offset_in_block)

@@ -20,8 +20,8 @@ class RestorableRange(msgspec.Struct, frozen=True):
     It can restore every entry between them too.
     """
 
-    oldest: RestorePoint
-    newest: RestorePoint
+    oldest_restore_point: RestorePoint
+    newest_restore_point: RestorePoint
 
 
 def entry_at_time(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
@@ -59,7 +59,7 @@ def _find_restore_point_by_time(archive: Archive, time_us: int) -> RestorePoint:
         )
         if chain and (found := _find_restore_point_in_chain(archive, name, chain, time_us)):
             return found
-    oldest = restorable_range(archive).oldest
+    oldest = restorable_range(archive).oldest_restore_point
     raise ParameterError(
         f"the requested time {_format_time(time_us)} is before the earliest restore point "
         f"({_format_time(oldest.time_us)})",
@@ -108,7 +108,7 @@ def _find_restore_point_in_chain(
         for n, segment_range in enumerate(chain.ranges, 1)
         if segment_range.segment.last_timestamp_us <= time_us
     ]
-    found = archive.find_last_entry_end(chain.ranges[: ended[-1] + 1 if ended else 1], time_us)
+    found = archive.find_last_complete_entry(chain.ranges[: ended[-1] + 1 if ended else 1], time_us)
     if found:
         return RestorePoint(found.position, found.time_us)
     return RestorePoint(name.bookmark, name.time_us) if name.bookmark.sequence else None

@@ -31,13 +31,13 @@ class UploadState(msgspec.Struct, frozen=True):
     Attributes:
         archived_bookmark: The bookmark of the newest archived entry, or "" if it is not yet known.
         pending_upload_bytes: The size of the committed entries that are not yet uploaded.
-        oldest_pending_seconds: How long the oldest of those entries has waited.
+        oldest_pending_entry_age_seconds: How long the oldest of those entries has waited.
         failure_reason: Why the last attempt failed, or "".
     """
 
     archived_bookmark: str
     pending_upload_bytes: int
-    oldest_pending_seconds: float
+    oldest_pending_entry_age_seconds: float
     failure_reason: str
 
 
@@ -68,7 +68,7 @@ class UploadSchedule:
         self._is_attempt_running = False
         self._bytes_committed_since_attempt = 0
         self._first_commit_since_attempt_at: float | None = None
-        self._expedited_position: Bookmark | None = None
+        self._urgent_upload_position: Bookmark | None = None
         self._failure_count = 0
         self._retry_at = 0.0
         self._failure_reason = ""
@@ -86,7 +86,7 @@ class UploadSchedule:
     def expedite_upload(self, position: Bookmark) -> None:
         """Upload the log up to the committed entry `position` without delay, as before a fork or shutdown."""
         if not self.is_archived(position):
-            self._expedited_position = position
+            self._urgent_upload_position = position
 
     def defer_archive_inspection(self, until: float) -> None:
         """Postpone the check of where the archived log ends to the time `until`, unless an upload becomes urgent."""
@@ -96,7 +96,7 @@ class UploadSchedule:
         """Return the time at which the next upload or inspection is due, or None if nothing is scheduled."""
         if self._is_attempt_running:
             return None
-        if self._expedited_position or self.pending_upload_bytes >= COLD_SEGMENT_BYTES:
+        if self._urgent_upload_position or self.pending_upload_bytes >= COLD_SEGMENT_BYTES:
             return self._retry_at
         if self.archived_position is None:
             return max(self._retry_at, self._inspection_deferred_until)
@@ -151,8 +151,8 @@ class UploadSchedule:
             )
         else:
             self.pending_upload_bytes = max(0, self.pending_upload_bytes - size)
-        if self._expedited_position and (self.is_archived(self._expedited_position) or not size):
-            self._expedited_position = None
+        if self._urgent_upload_position and (self.is_archived(self._urgent_upload_position) or not size):
+            self._urgent_upload_position = None
 
     def on_attempt_failed(self, reason: str, now: float, jitter: float) -> None:
         """Record a failed upload or inspection, and back off. `jitter` is a random number from 0 to 1."""
@@ -163,7 +163,7 @@ class UploadSchedule:
         # A failed attempt may have uploaded something, so the next attempt inspects the archive first.
         self._archived_log_end = None
 
-    def force_inspection(self) -> None:
+    def force_archive_inspection(self) -> None:
         """Make the uploader find out where the archived log ends before its next upload, and cancel the backoff."""
         self._archived_log_end, self._retry_at = None, 0.0
 

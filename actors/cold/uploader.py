@@ -91,8 +91,8 @@ class Uploader:
     """Runs one database's uploads on an event loop, and calls `on_archived` with each newly archived entry, in order.
 
     Attributes:
-        log_gap_event: Set once the source has lacked the continuation of the archived log several times in a row. One
-            failure is not enough, because the followers that have it may be briefly unreachable.
+        missing_log_entries_event: Set once the source has lacked the continuation of the archived log several times in
+            a row. One failure is not enough, because the followers that have it may be briefly unreachable.
         conflicting_archived_position: The archive's newest entry, if it is not in the source's history. See
             `may_change_archive`.
     """
@@ -104,7 +104,7 @@ class Uploader:
         environment: UploadEnvironment,
         on_archived: Callable[[Bookmark], None],
     ) -> None:
-        self.schedule, self.log_gap_event = UploadSchedule(), asyncio.Event()
+        self.schedule, self.missing_log_entries_event = UploadSchedule(), asyncio.Event()
         self._archive, self._committed_log, self._environment, self._on_archived = (
             archive,
             source,
@@ -162,7 +162,7 @@ class Uploader:
     def resume(self) -> None:
         """Resume uploads at once, after a snapshot of this database has become the archive's newest state."""
         self.conflicting_archived_position = None
-        self.schedule.force_inspection()
+        self.schedule.force_archive_inspection()
         self._wake_event.set()
 
     async def run(self) -> None:
@@ -212,7 +212,7 @@ class Uploader:
             return
         problem = "an upload to cold storage was interrupted"
         try:
-            problem = await self._inspect_or_upload(action)
+            problem = await self._inspect_archive_or_upload_segment(action)
         finally:
             if problem:
                 self.schedule.on_attempt_failed(
@@ -221,7 +221,9 @@ class Uploader:
             self._archive.segment_reader.clear_cache()  # an idle database must not keep segments in memory
             self._attempt_ended_event.set()
 
-    async def _inspect_or_upload(self, action: InspectArchiveAction | UploadSegmentAction) -> str:
+    async def _inspect_archive_or_upload_segment(
+        self, action: InspectArchiveAction | UploadSegmentAction
+    ) -> str:
         """Inspect the archive or upload a segment. Return a description of the failure, or "" on success."""
         is_fresh = self._environment.now() - self._archive_inspected_at < _ARCHIVE_INSPECTION_TTL_SECONDS
         self._archive_inspected_at = -math.inf
@@ -300,7 +302,7 @@ class Uploader:
         except Corrupt:
             self._consecutive_log_read_failures += 1
             if self._consecutive_log_read_failures >= MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP:
-                self.log_gap_event.set()
+                self.missing_log_entries_event.set()
             raise
         self._consecutive_log_read_failures = 0
         if not found:
@@ -353,9 +355,11 @@ def chunks_before_clock_regression(chunks: list[bytes], last_us: int) -> list[by
     The segment's name then shows that the clock was set back.
     """
     headers = [decode_header(chunk)[0] for chunk in chunks]
-    was_set_back = headers[0].time_us < last_us
+    was_set_back = headers[0].unix_time_us < last_us
     for count, (one, following) in enumerate(pairwise(headers), 1):
-        if following.time_us < one.time_us or (was_set_back and following.sequence != headers[0].sequence):
+        if following.unix_time_us < one.unix_time_us or (
+            was_set_back and following.entry_sequence != headers[0].entry_sequence
+        ):
             return chunks[:count]
     return chunks
 

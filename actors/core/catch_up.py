@@ -26,7 +26,7 @@ class FetchChunks(msgspec.Struct, frozen=True):
     Pass the reply to `Leader.on_fetch_reply`.
     """
 
-    peer: str
+    peer_id: str
     source_follower: Member
     after_position: Bookmark
 
@@ -34,7 +34,7 @@ class FetchChunks(msgspec.Struct, frozen=True):
 class ForwardChunks(msgspec.Struct, frozen=True):
     """An effect: send a lagging peer an `Append` with the log chunks that were fetched from another follower."""
 
-    peer: str
+    peer_id: str
     message_number: int
     previous_position: Bookmark
     chunks: Sequence[bytes]
@@ -48,7 +48,7 @@ class SendRebase(msgspec.Struct, frozen=True):
     The other followers have compacted the entries that it lacks.
     """
 
-    peer: str
+    peer_id: str
     message_number: int
     new_log_base: LogBase
 
@@ -69,13 +69,13 @@ class PeerCatchUp:
         self._chunk_window, self._peers = window, peers
         self._commit_index, self._append_sender = commit_index, sender
 
-    def start_fetch(self, peer: PeerProgress, after: Bookmark, now: float) -> list[FetchChunks]:
+    def start_fetching_chunks(self, peer: PeerProgress, after: Bookmark, now: float) -> list[FetchChunks]:
         """Request the log chunks after position `after` from another follower, on behalf of a lagging peer.
 
         If no follower can supply them, the next tick retries.
         """
         peer.start_catch_up(after, now)
-        peer.window_start_at_fetch = self._chunk_window.start_position
+        peer.chunk_window_start_at_last_fetch = self._chunk_window.start_position
         source = None if peer.is_disk_full else self._choose_source_follower(peer, after)
         if source is None:
             peer.record_failed_fetch()
@@ -87,20 +87,23 @@ class PeerCatchUp:
         behind = [
             peer
             for peer in self._peers.values()
-            if peer.state is PeerState.STREAMING and peer.next_ordinal < self._chunk_window.first_ordinal
+            if peer.state is PeerState.STREAMING
+            and peer.next_chunk_ordinal < self._chunk_window.first_ordinal
         ]
         return [
-            fetch for peer in behind for fetch in self.start_fetch(peer, peer.position_before_next_chunk, now)
+            fetch
+            for peer in behind
+            for fetch in self.start_fetching_chunks(peer, peer.position_before_next_chunk, now)
         ]
 
-    def on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> list[FetchChunks]:
+    def on_append_acknowledged(self, peer: PeerProgress, reply: m.Appended, now: float) -> list[FetchChunks]:
         """Fetch more chunks for a peer that acknowledged a position older than the leader's in-memory window.
 
         Stale replies are ignored.
         """
-        probed = peer.state is PeerState.PROBING and peer.was_sent_since_probe(reply.number)
+        probed = peer.state is PeerState.PROBING and peer.was_message_sent_since_probe(reply.number)
         if probed or (peer.state is PeerState.CATCHING_UP and reply.position == peer.last_forwarded_position):
-            return self.start_fetch(peer, reply.position, now)
+            return self.start_fetching_chunks(peer, reply.position, now)
         return []
 
     def forward_chunks(
@@ -111,7 +114,7 @@ class PeerCatchUp:
             (
                 i
                 for i, chunk in enumerate(chunks)
-                if not self.is_in_leader_log(chunk.position, peer.window_start_at_fetch)
+                if not self.is_in_leader_log(chunk.position, peer.chunk_window_start_at_last_fetch)
             ),
             len(chunks),
         )
@@ -124,7 +127,7 @@ class PeerCatchUp:
         commit_position = self._commit_position_for(chunks[:count])
         return [ForwardChunks(peer.id, number, reply.after, reply.chunks[:count], position, commit_position)]
 
-    def send_rebase(self, peer: PeerProgress, base: LogBase, now: float) -> list[SendRebase]:
+    def send_new_log_base(self, peer: PeerProgress, base: LogBase, now: float) -> list[SendRebase]:
         """Tell a lagging follower to discard its log and continue after the committed entry `base`.
 
         Only cold storage has the earlier entries.
@@ -133,18 +136,18 @@ class PeerCatchUp:
         peer.record_forwarded_chunks(self._append_sender.last_message_number, base.position, now)
         return [SendRebase(peer.id, self._append_sender.last_message_number, base)]
 
-    def on_rebased(
+    def on_log_rebased_reply(
         self, peer: PeerProgress, reply: m.Rebased, now: float
     ) -> Sequence[FetchChunks | SendAppend]:
         """Handle a follower's confirmation that its log now starts at a later entry. Send it any entries after that."""
-        if peer.state is not PeerState.CATCHING_UP or not peer.was_sent_since_probe(reply.number):
+        if peer.state is not PeerState.CATCHING_UP or not peer.was_message_sent_since_probe(reply.number):
             return []
         peer.record_reply(now)
         ordinal = self._chunk_window.ordinal_after(reply.position)
         if ordinal is None:
-            return self.start_fetch(peer, reply.position, now)
-        peer.stream_from(ordinal, reply.position)
-        return self._append_sender.send_pending_or_heartbeat(peer, now)
+            return self.start_fetching_chunks(peer, reply.position, now)
+        peer.start_streaming_from(ordinal, reply.position)
+        return self._append_sender.send_chunks_or_heartbeat(peer, now)
 
     def _commit_position_for(self, chunks: Sequence[Chunk]) -> Bookmark:
         """Return the commit position to send with these chunks, capped at their last complete entry."""
@@ -159,11 +162,11 @@ class PeerCatchUp:
         """
         needed = max(self._chunk_window.first_ordinal, self._chunk_window.ordinal_after(after) or 0)
         sources = [
-            one.member
+            one.follower_member
             for one in self._peers.values()
-            if one.member
-            and one.member != peer.member
-            and one.acked_ordinal >= needed
+            if one.follower_member
+            and one.follower_member != peer.follower_member
+            and one.acked_chunk_ordinal >= needed
             and one.state is PeerState.STREAMING
         ]
         return sources[self._append_sender.last_message_number % len(sources)] if sources else None

@@ -21,7 +21,7 @@ from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
 from raylite.policies.versions import check_stored_version
 
-VERSION = 2
+CHUNK_FORMAT_VERSION = 2
 """The format version of new log chunks. Older chunks are never converted, as log digests cover their bytes."""
 _CHUNK_HEADER_STRUCT = struct.Struct(">BBBBIQIQIIII")
 _LAST_CHUNK_FLAG = 1
@@ -44,23 +44,23 @@ class ChunkHeader(msgspec.Struct, frozen=True):
 
     Attributes:
         index_in_entry: The index of the chunk within its entry.
-        time_us: Unix time. It decreases along a log only where the leader's clock was set back.
+        unix_time_us: Unix time. It decreases along a log only where the leader's clock was set back.
         page_size: Bytes per page.
         database_page_count: The size of the database after the entry.
-        extra_data: For MEMBERS, the encoded members. For EMPTY and the last chunk of a WRITE, the idempotency keys and
-            results of the entry's writes.
+        members_or_write_outcomes: For MEMBERS, the encoded members. For EMPTY and the last chunk of a WRITE, the
+            idempotency keys and results of the entry's writes.
     """
 
     kind: EntryKind
     is_last_in_entry: bool
     epoch: int
-    sequence: int
+    entry_sequence: int
     index_in_entry: int
-    time_us: int
+    unix_time_us: int
     page_size: int
     database_page_count: int
-    extra_data: bytes = b""
-    version: int = VERSION
+    members_or_write_outcomes: bytes = b""
+    version: int = CHUNK_FORMAT_VERSION
 
 
 class Chunk(msgspec.Struct, frozen=True):
@@ -74,7 +74,7 @@ class Chunk(msgspec.Struct, frozen=True):
     index_in_entry: int
     is_last_in_entry: bool
     size_bytes: int
-    time_us: int = 0
+    unix_time_us: int = 0
     new_members: Members | None = None
 
 
@@ -90,11 +90,16 @@ def encode(header: ChunkHeader, pages: ChunkPages) -> bytes:
     count = len(pages.page_numbers)
     head = _CHUNK_HEADER_STRUCT.pack(
         header.version, header.kind, _LAST_CHUNK_FLAG if header.is_last_in_entry else 0, 0, header.epoch,
-        header.sequence, header.index_in_entry,
-        header.time_us, header.page_size, header.database_page_count, len(header.extra_data), count,
+        header.entry_sequence, header.index_in_entry,
+        header.unix_time_us, header.page_size, header.database_page_count, len(header.members_or_write_outcomes), count,
     )  # fmt: skip
     return b"".join(
-        (head, header.extra_data, struct.pack(f">{count}I", *pages.page_numbers), *pages.contents)
+        (
+            head,
+            header.members_or_write_outcomes,
+            struct.pack(f">{count}I", *pages.page_numbers),
+            *pages.contents,
+        )
     )
 
 
@@ -109,7 +114,12 @@ def decode_header(encoded: bytes | memoryview) -> tuple[ChunkHeader, int]:
     version, kind, flags, zero, epoch, sequence, number, time_us, page_size, database_pages, extra, count = (
         _CHUNK_HEADER_STRUCT.unpack_from(encoded)
     )
-    if not 1 <= version <= VERSION or kind not in _ENTRY_KINDS_BY_NUMBER or flags & ~_LAST_CHUNK_FLAG or zero:
+    if (
+        not 1 <= version <= CHUNK_FORMAT_VERSION
+        or kind not in _ENTRY_KINDS_BY_NUMBER
+        or flags & ~_LAST_CHUNK_FLAG
+        or zero
+    ):
         where = _format_chunk_location(epoch, sequence, number)
         raise Corrupt(
             "a chunk of a log entry",
@@ -147,7 +157,7 @@ def check_version(encoded: bytes | memoryview, what: str) -> None:
     from a flipped bit.
     """
     if encoded:
-        check_stored_version(what, encoded[0], VERSION)
+        check_stored_version(what, encoded[0], CHUNK_FORMAT_VERSION)
 
 
 def _format_chunk_location(epoch: int, sequence: int, number: int) -> str:
@@ -162,10 +172,10 @@ def decode_pages(encoded: bytes | memoryview) -> tuple[ChunkHeader, ChunkPages]:
     """
     header, count = decode_header(encoded)
     view = memoryview(encoded)
-    first = _CHUNK_HEADER_STRUCT.size + len(header.extra_data)
+    first = _CHUNK_HEADER_STRUCT.size + len(header.members_or_write_outcomes)
     numbers = struct.unpack_from(f">{count}I", view, first)
     if not all(one < other for one, other in pairwise((0, *numbers, header.database_page_count + 1))):
-        where = _format_chunk_location(header.epoch, header.sequence, header.index_in_entry)
+        where = _format_chunk_location(header.epoch, header.entry_sequence, header.index_in_entry)
         raise Corrupt(
             "a chunk of a log entry",
             where,
@@ -189,11 +199,11 @@ def consecutive_page_runs(pages: ChunkPages) -> Iterator[tuple[int, bytes]]:
 
 def encoded_write_outcomes(header: ChunkHeader) -> bytes:
     """Return the encoded idempotency keys and write results in a chunk's header, or empty bytes if it has none."""
-    if header.kind is EntryKind.MEMBERS or not header.extra_data:
+    if header.kind is EntryKind.MEMBERS or not header.members_or_write_outcomes:
         return b""
     if header.version == 1:  # version 1 stores a single outcome instead of an array
-        return msgspec.msgpack.encode([header.extra_data])
-    return header.extra_data
+        return msgspec.msgpack.encode([header.members_or_write_outcomes])
+    return header.members_or_write_outcomes
 
 
 def parse_chunk_metadata(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
@@ -202,23 +212,26 @@ def parse_chunk_metadata(previous: Bookmark, encoded: bytes | memoryview) -> Chu
     Raise `Corrupt` if it is out of order.
     """
     header, _ = decode_header(encoded)
-    if header.epoch < previous.epoch or not previous.sequence <= header.sequence <= previous.sequence + 1:
+    if (
+        header.epoch < previous.epoch
+        or not previous.sequence <= header.entry_sequence <= previous.sequence + 1
+    ):
         raise Corrupt(
             "the database's log",
-            f"epoch {header.epoch}, sequence {header.sequence}",
+            f"epoch {header.epoch}, sequence {header.entry_sequence}",
             f"the entry is out of order after entry {previous}",
         )
     position = Bookmark(
-        header.epoch, header.sequence, previous.history, extend_log_digest(previous.digest, encoded)
+        header.epoch, header.entry_sequence, previous.history, extend_log_digest(previous.digest, encoded)
     )
-    members = decode_members(header.extra_data) if header.kind is EntryKind.MEMBERS else None
+    members = decode_members(header.members_or_write_outcomes) if header.kind is EntryKind.MEMBERS else None
     return Chunk(
         position,
         header.kind,
         header.index_in_entry,
         header.is_last_in_entry,
         len(encoded),
-        header.time_us,
+        header.unix_time_us,
         members,
     )
 
@@ -257,12 +270,15 @@ def common_prefix_length(mine: Iterable[Chunk], theirs: Iterable[Chunk]) -> int:
 
 
 def encode_members(members: Members) -> bytes:
-    """Encode a membership for the `extra_data` field of a MEMBERS entry."""
+    """Encode a membership for the `members_or_write_outcomes` field of a MEMBERS entry."""
     return msgspec.msgpack.encode(members)
 
 
 def decode_members(extra: bytes) -> Members:
-    """Decode the membership in the `extra_data` field of a MEMBERS entry. Raise `Corrupt` if it is invalid."""
+    """Decode the membership in the `members_or_write_outcomes` field of a MEMBERS entry.
+
+    Raise `Corrupt` if it is invalid.
+    """
     try:
         return msgspec.msgpack.decode(extra, type=Members)
     except (ValueError, RecursionError) as error:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 import msgspec
 
 from raylite.actors.core.chunk import (
-    VERSION,
+    CHUNK_FORMAT_VERSION,
     Chunk,
     ChunkHeader,
     ChunkPages,
@@ -36,7 +36,7 @@ class WalChunk(msgspec.Struct, frozen=True):
         )
 
 
-class NewChunk(Chunk, frozen=True, kw_only=True):
+class NewlyWrittenChunk(Chunk, frozen=True, kw_only=True):
     """A log chunk that the leader has just created, with the source of its data.
 
     `data_source` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames in the WAL.
@@ -45,7 +45,7 @@ class NewChunk(Chunk, frozen=True, kw_only=True):
     data_source: bytes | WalChunk
 
 
-class EntryWriter:
+class LogEntryWriter:
     """Creates the log entries of the leader of `epoch`. Only one thread may write.
 
     `clock_us` returns Unix time. Timestamps never decrease unless that clock is set back, which shows that the
@@ -62,11 +62,13 @@ class EntryWriter:
         self._read_clock_us = clock_us
         self._last_clock_reading_us = 0
 
-    def create_empty_entry(self, outcomes: bytes = b"", version: int = VERSION) -> NewChunk:
+    def create_empty_entry(
+        self, outcomes: bytes = b"", version: int = CHUNK_FORMAT_VERSION
+    ) -> NewlyWrittenChunk:
         """Create a log entry without pages: an epoch's initial no-op, or one that only logs idempotency keys."""
         return self._create_entry_without_pages(EntryKind.EMPTY, outcomes, None, version)
 
-    def create_membership_entry(self, members: Members) -> NewChunk:
+    def create_membership_entry(self, members: Members) -> NewlyWrittenChunk:
         """Create an entry that changes the membership."""
         return self._create_entry_without_pages(EntryKind.MEMBERS, encode_members(members), members)
 
@@ -77,7 +79,7 @@ class EntryWriter:
         pages: Sequence[tuple[int, int]],
         read: Callable[[int], bytes],
         outcomes: bytes = b"",
-    ) -> Iterator[NewChunk]:
+    ) -> Iterator[NewlyWrittenChunk]:
         """Yield the chunks of the log entry for one SQLite commit.
 
         Args:
@@ -102,8 +104,8 @@ class EntryWriter:
             yield self._add_chunk(header, encoded, None, encoded if count == 1 else span)
 
     def _create_entry_without_pages(
-        self, kind: EntryKind, extra: bytes, members: Members | None, version: int = VERSION
-    ) -> NewChunk:
+        self, kind: EntryKind, extra: bytes, members: Members | None, version: int = CHUNK_FORMAT_VERSION
+    ) -> NewlyWrittenChunk:
         header = ChunkHeader(
             kind,
             True,
@@ -121,20 +123,20 @@ class EntryWriter:
 
     def _add_chunk(
         self, header: ChunkHeader, encoded: bytes, members: Members | None, source: bytes | WalChunk
-    ) -> NewChunk:
+    ) -> NewlyWrittenChunk:
         digest = extend_log_digest(self.last_chunk_position.digest, encoded)
         self.last_chunk_position = Bookmark(
-            self.epoch, header.sequence, self.last_chunk_position.history, digest
+            self.epoch, header.entry_sequence, self.last_chunk_position.history, digest
         )
         if header.is_last_in_entry:
             self.last_entry_position = self.last_chunk_position
-        return NewChunk(
+        return NewlyWrittenChunk(
             self.last_chunk_position,
             header.kind,
             header.index_in_entry,
             header.is_last_in_entry,
             len(encoded),
-            header.time_us,
+            header.unix_time_us,
             members,
             data_source=source,
         )

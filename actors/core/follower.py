@@ -34,7 +34,7 @@ class SendReply(msgspec.Struct, frozen=True):
     message: m.FollowerReply
 
 
-class ReadIndexedChunks(msgspec.Struct, frozen=True):
+class ReadChunksAtKnownLocations(msgspec.Struct, frozen=True):
     """An effect: read log chunks from known journal locations, and send them in order in reply to `reply_to`."""
 
     reply_to: object
@@ -45,7 +45,7 @@ class ReadIndexedChunks(msgspec.Struct, frozen=True):
     commit_position: Bookmark
 
 
-class ReadUnindexedChunks(msgspec.Struct, frozen=True):
+class ScanJournalForChunks(msgspec.Struct, frozen=True):
     """An effect: scan the journal for old log chunks that are no longer indexed in memory, and send them in a reply.
 
     The reply to the request `reply_to` has about `max_bytes` bytes of the chunks after `after_position`.
@@ -58,7 +58,7 @@ class ReadUnindexedChunks(msgspec.Struct, frozen=True):
     commit_position: Bookmark
 
 
-Effect = StoreEffect | SendReply | ReadIndexedChunks | ReadUnindexedChunks
+Effect = StoreEffect | SendReply | ReadChunksAtKnownLocations | ScanJournalForChunks
 
 
 def disk_full_reply(message: m.FollowerRequest) -> m.DiskFull | None:
@@ -104,7 +104,7 @@ class FollowerLog:
         self.promise_state = PromiseState(promised, started, lease_seconds)
         self.has_disk_space = True
         self.wall_clock_us = 0
-        self._has_on_demand_leader = False
+        self._leader_omits_heartbeats = False
         self._joined_at = started
         self._loaded_from_disk_at = started if recovered else None
 
@@ -137,7 +137,7 @@ class FollowerLog:
 
         The result is always 0 if the leader sends no periodic heartbeats, because its silence is normal.
         """
-        return 0.0 if self._has_on_demand_leader else self.promise_state.lease_overdue_seconds(now)
+        return 0.0 if self._leader_omits_heartbeats else self.promise_state.lease_overdue_seconds(now)
 
     @property
     def expects_heartbeats(self) -> bool:
@@ -149,7 +149,7 @@ class FollowerLog:
 
         The time counts from the expiry of the last lease or the arrival of the last `Join`, whichever is later.
         """
-        return now - max(self.promise_state.leased_until, self._joined_at)
+        return now - max(self.promise_state.lease_expires_at, self._joined_at)
 
     def receive(self, message: m.FollowerRequest, to: object, now: float) -> list[Effect]:
         """Handle a leader's message and return the effects. `to` identifies the request that the reply answers.
@@ -163,8 +163,8 @@ class FollowerLog:
             case m.InspectLog():
                 return [SendReply(to, self._status_reply(now))]
             case m.Drop():
-                return self._handle_drop(to, now)
-            case _ if not self._has_log_for(message.incarnation):
+                return self._handle_drop_database(to, now)
+            case _ if not self._has_live_log_with_incarnation(message.incarnation):
                 return [SendReply(to, self._no_such_log_reply(getattr(message, "number", 0)))]
             case m.Bootstrap():
                 return self._handle_bootstrap(message, to)
@@ -185,7 +185,7 @@ class FollowerLog:
                 self.promise_state.release_lease(message.epoch, now)
                 return [SendReply(to, m.LeaseReleased(self.database)), *self.tick(now)]
 
-    def conflicts_with(self, history: LogHistory) -> bool:
+    def has_diverged_from(self, history: LogHistory) -> bool:
         """Return whether this log and a committed history have diverged, so that neither continues the other."""
         own = LogHistory(self.commit_position, self.log_index.epoch_table)
         return history.contradicts_commit(self.commit_position) or own.contradicts_commit(
@@ -217,7 +217,7 @@ class FollowerLog:
 
     # Joining, bootstrapping and dropping
 
-    def _has_log_for(self, incarnation: str) -> bool:
+    def _has_live_log_with_incarnation(self, incarnation: str) -> bool:
         return incarnation == self.incarnation and not (
             self.is_discarded_as_corrupt or self.is_database_deleted
         )
@@ -226,7 +226,7 @@ class FollowerLog:
         return m.NoSuchLog(self.database, number, self.is_discarded_as_corrupt, self.is_database_deleted)
 
     def _join_reply(self, to: object) -> SendReply:
-        if not self._has_log_for(self.incarnation):
+        if not self._has_live_log_with_incarnation(self.incarnation):
             return SendReply(to, self._no_such_log_reply(0))
         return SendReply(to, m.Joined(self.database, self.incarnation))
 
@@ -236,13 +236,13 @@ class FollowerLog:
             self.log_index.last_entry_position,
             self.lease_seconds_left(now),
         )
-        if members is None or not self._has_log_for(self.incarnation):
+        if members is None or not self._has_live_log_with_incarnation(self.incarnation):
             return self._no_such_log_reply(0)
         return m.LogStatus(
             self.database, self.incarnation, self.promised_epoch, tail, self.commit_position, members, lease
         )
 
-    def _handle_drop(self, to: object, now: float) -> list[Effect]:
+    def _handle_drop_database(self, to: object, now: float) -> list[Effect]:
         done = SendReply(to, m.Dropped(self.database))
         if self.is_database_deleted:
             return [done]
@@ -261,14 +261,16 @@ class FollowerLog:
 
         If the log starts after an existing entry, also promise that entry's epoch.
         """
-        followed = self._promise_if_higher(message.base.position.epoch) if message.base else []
+        followed = self._promise_epoch_if_higher(message.base.position.epoch) if message.base else []
         changes = self.stored_log.bootstrap(message.members, message.base)
         return [*followed, *changes, SendReply(to, m.Bootstrapped(self.database))]
 
     # Promises
 
     def _handle_promise(self, request: PendingPromiseRequest, now: float) -> list[Effect]:
-        if request.message.epoch > self.promised_epoch and self.promise_state.defer_if_leased(request, now):
+        if request.message.epoch > self.promised_epoch and self.promise_state.defer_request_if_lease_held(
+            request, now
+        ):
             return []
         return self._answer_promise(request, now)
 
@@ -280,18 +282,18 @@ class FollowerLog:
         if members is None:
             return [SendReply(request.reply_to, m.NoSuchLog(self.database, number))]
         changes = self.promise_state.promise_epoch(epoch)
-        index, tail = self.log_index, self._tail_for_promise_reply()
+        index, tail = self.log_index, self._last_position_for_promise_reply()
         seconds_since_log_recovery = (
             None if self._loaded_from_disk_at is None else now - self._loaded_from_disk_at
         )
         answer = m.Promised(
             self.database, number, epoch, tail, self.commit_position, self.base_position, members,
             tuple(index.epoch_table),
-            index.tail_timestamp_us, self.wall_clock_us, seconds_since_log_recovery,
+            index.last_entry_timestamp_us, self.wall_clock_us, seconds_since_log_recovery,
         )  # fmt: skip
         return [*changes, SendReply(request.reply_to, answer)]
 
-    def _tail_for_promise_reply(self) -> Bookmark:
+    def _last_position_for_promise_reply(self) -> Bookmark:
         return self.log_index.last_entry_position
 
     def _stale_epoch_reply(self, number: int) -> m.StaleEpoch:
@@ -310,24 +312,24 @@ class FollowerLog:
         check_end_position(chunks, message.position)
         effects: list[Effect] = []
         if message.epoch > self.promise_state.promised_epoch:
-            effects += self._promise_if_higher(message.epoch)
-        leased = self.promise_state.renew_lease(message.epoch, message.directory, now)
-        self._has_on_demand_leader = message.on_demand
+            effects += self._promise_epoch_if_higher(message.epoch)
+        lease_granted = self.promise_state.renew_lease(message.epoch, message.directory, now)
+        self._leader_omits_heartbeats = message.on_demand
         start = self.stored_log.log_index.count_chunks_through(message.previous)
         if start is None:
-            return [*effects, SendReply(to, self._mismatch_reply(message))]
+            return [*effects, SendReply(to, self._log_mismatch_reply(message))]
         try:
             effects += self.stored_log.append_chunks(start, chunks, message.chunks)
         except Corrupt:
             if self.stored_log.would_truncate_committed(start, chunks):
                 # The leader lacks acknowledged writes, and this log may be their last copy.
-                return [*effects, SendReply(to, self._mismatch_reply(message))]
+                return [*effects, SendReply(to, self._log_mismatch_reply(message))]
             return [
                 *self._discard_corrupt_log(),
                 SendReply(to, m.NoSuchLog(self.database, message.number, True)),
             ]
         effects += self.stored_log.advance_commit(message)
-        if self._loaded_from_disk_at is not None and self._is_up_to_date(message):
+        if self._loaded_from_disk_at is not None and self._has_all_committed_entries(message):
             self._loaded_from_disk_at = None
         bootstrapped = self.stored_log.log_index.members is not None
         # Acknowledge the end of this append, never the log's tail: later entries may come from another leader.
@@ -337,14 +339,14 @@ class FollowerLog:
             message.number,
             message.epoch,
             position,
-            leased,
+            lease_granted,
             self.has_disk_space,
             bootstrapped,
             self.wall_clock_us,
         )
         return [*effects, SendReply(to, answer)]
 
-    def _is_up_to_date(self, message: m.Append) -> bool:
+    def _has_all_committed_entries(self, message: m.Append) -> bool:
         """Return whether this append proves that the log has every committed entry.
 
         A leader knows all committed entries only after it has committed one in its own epoch. Catch-up appends prove
@@ -358,18 +360,18 @@ class FollowerLog:
         )
 
     def _handle_compact(self, message: m.Compact) -> list[StoreEffect]:
-        if self.conflicts_with(LogHistory(message.archived, message.epochs)):
+        if self.has_diverged_from(LogHistory(message.archived, message.epochs)):
             return []
         return self.stored_log.compact(message.archived)
 
-    def _promise_if_higher(self, epoch: int) -> list[StoreEffect]:
+    def _promise_epoch_if_higher(self, epoch: int) -> list[StoreEffect]:
         """Promise `epoch` if it exceeds the promised epoch.
 
         Any message from that epoch's leader implies the promise.
         """
         return self.promise_state.promise_epoch(epoch) if epoch > self.promised_epoch else []
 
-    def _mismatch_reply(self, message: m.Append) -> m.LogMismatch:
+    def _log_mismatch_reply(self, message: m.Append) -> m.LogMismatch:
         return m.LogMismatch(
             self.database,
             message.number,
@@ -381,7 +383,10 @@ class FollowerLog:
     def _handle_rebase(self, message: m.Rebase, to: object) -> list[Effect]:
         if message.epoch < self.promised_epoch:
             return [SendReply(to, self._stale_epoch_reply(message.number))]
-        changes = [*self._promise_if_higher(message.epoch), *self.stored_log.rebase(message.base)]
+        changes = [
+            *self._promise_epoch_if_higher(message.epoch),
+            *self.stored_log.restart_after_entry(message.base),
+        ]
         position = message.base.position
         return [*changes, SendReply(to, m.Rebased(self.database, message.number, message.epoch, position))]
 
@@ -393,18 +398,18 @@ class FollowerLog:
         )
         if chosen is not None:
             chunks, locations = index.chunks[chosen], index.record_locations[chosen]
-            return ReadIndexedChunks(
+            return ReadChunksAtKnownLocations(
                 to, after, chunks, locations, index.last_entry_position, self.commit_position
             )
         if self.stored_log.unindexed_range_after(after):
-            return ReadUnindexedChunks(
+            return ScanJournalForChunks(
                 to, after, message.limit, index.last_entry_position, self.commit_position
             )
         return SendReply(to, self.position_not_found_reply(after))
 
     def position_not_found_reply(self, after: Bookmark) -> m.PositionNotFound:
         """Return the reply to a read whose start position is not in the log. It says where the log starts and ends."""
-        start = self.stored_log.base_with_metadata if self.base_position.sequence else None
+        start = self.stored_log.log_base_with_metadata if self.base_position.sequence else None
         return m.PositionNotFound(
             self.database, after, self.base_position, self.log_index.last_entry_position, start
         )
@@ -457,7 +462,7 @@ class PromiseState:
         self.promised_epoch = epoch
         return [StorePromisedEpoch(epoch)]
 
-    def defer_if_leased(self, request: PendingPromiseRequest, now: float) -> bool:
+    def defer_request_if_lease_held(self, request: PendingPromiseRequest, now: float) -> bool:
         """Defer a promise request and return True if a primary with another data directory holds a valid lease.
 
         The request replaces an earlier deferred request from the same directory.
@@ -496,7 +501,7 @@ class PromiseState:
         self._lease, self.deferred_requests = Lease(self.promised_epoch, "", now), []
 
     @property
-    def leased_until(self) -> float:
+    def lease_expires_at(self) -> float:
         """The expiry time of the most recent lease, which may be in the past."""
         return self._lease.expires_at
 

@@ -43,7 +43,7 @@ class CommitWaitQueue(Generic[T]):
         self.max_waiters = bound
         self.committed_sequence = -1
         self.close_error: Error | None = None
-        self._arrival_count = 0
+        self._total_waiters_added = 0
         self._waiter_heap: list[tuple[int, int, T]] = []
 
     def __len__(self) -> int:
@@ -64,11 +64,11 @@ class CommitWaitQueue(Generic[T]):
                 f"the primary already has {self.max_waiters:,} responses that are waiting for a quorum of followers",
                 self.max_waiters,
             )
-        self._arrival_count += 1
-        heapq.heappush(self._waiter_heap, (sequence, self._arrival_count, waiter))
+        self._total_waiters_added += 1
+        heapq.heappush(self._waiter_heap, (sequence, self._total_waiters_added, waiter))
         return False
 
-    def release_up_to(self, sequence: int) -> list[T]:
+    def release_committed_waiters(self, sequence: int) -> list[T]:
         """Record that the log is committed up to `sequence`. Remove and return the released waiters, in order."""
         self.committed_sequence = max(self.committed_sequence, sequence)
         released: list[T] = []
@@ -76,7 +76,7 @@ class CommitWaitQueue(Generic[T]):
             released.append(heapq.heappop(self._waiter_heap)[2])
         return released
 
-    def remove_matching(self, chosen: Callable[[T], bool]) -> list[T]:
+    def remove_matching_waiters(self, chosen: Callable[[T], bool]) -> list[T]:
         """Remove the waiters that match the predicate `chosen`, such as expired ones, and return them in order."""
         ordered = sorted(self._waiter_heap, key=lambda held: held[:2])
         dropped = [held[2] for held in ordered if chosen(held[2])]
@@ -92,7 +92,7 @@ class CommitWaitQueue(Generic[T]):
         """
         if self.close_error is None:
             self.close_error = error
-        return self.remove_matching(lambda _: True)
+        return self.remove_matching_waiters(lambda _: True)
 
 
 class Respond(msgspec.Struct, frozen=True):
@@ -103,11 +103,11 @@ class Respond(msgspec.Struct, frozen=True):
     error: Error | None
 
 
-class HeldResponse(msgspec.Struct, frozen=True):
+class ResponseAwaitingCommit(msgspec.Struct, frozen=True):
     """A query's response that is held back until the log entries that the query may have seen are committed.
 
     Attributes:
-        required_position: The newest entry that the query may have seen.
+        required_commit_position: The newest entry that the query may have seen.
         is_write: Whether the query created a log entry.
         deadline: When the response times out.
         commit_wait_started_at: If set, the response also times out CONFIRM_SECONDS after this time or after the
@@ -115,7 +115,7 @@ class HeldResponse(msgspec.Struct, frozen=True):
     """
 
     request_token: object
-    required_position: Bookmark
+    required_commit_position: Bookmark
     is_write: bool
     deadline: float
     commit_wait_started_at: float | None = None
@@ -135,10 +135,10 @@ class QueryGate:
         self._max_admitted_queries = 2 * limits.WAITING_QUERIES
         # Steps of open transactions may exceed the limit. The gate has a slot for every admitted query, because a
         # query that has already run can no longer be rejected.
-        self._responses_awaiting_commit: CommitWaitQueue[HeldResponse] = CommitWaitQueue(
+        self._responses_awaiting_commit: CommitWaitQueue[ResponseAwaitingCommit] = CommitWaitQueue(
             self._max_admitted_queries + limits.WAITING_QUERIES
         )
-        self.responses_awaiting_lease: list[HeldResponse] = []
+        self.responses_awaiting_lease: list[ResponseAwaitingCommit] = []
         self._admitted_query_count = 0
         self._next_quorum_check_at = -math.inf
         self._responsive_follower_count = 0
@@ -216,20 +216,24 @@ class QueryGate:
 
     # Releasing responses
 
-    def on_query_finished(self, waiting: HeldResponse, now: float) -> list[Respond]:
+    def on_query_finished(self, waiting: ResponseAwaitingCommit, now: float) -> list[Respond]:
         """Hold the response of a finished query until everything that it may have seen is committed."""
         if self._is_stopped:
             return [self._error_response(waiting)]
-        if waiting.required_position.sequence <= self._leader.commit_position.sequence:
+        if waiting.required_commit_position.sequence <= self._leader.commit_position.sequence:
             return self._release_responses([waiting], now)
-        self._responses_awaiting_commit.enqueue_unless_committed(waiting.required_position.sequence, waiting)
+        self._responses_awaiting_commit.enqueue_unless_committed(
+            waiting.required_commit_position.sequence, waiting
+        )
         return []
 
     def on_committed(self, position: Bookmark, now: float) -> list[Respond]:
         """Release the responses that were waiting for the log to be committed up to `position`."""
-        return self._release_responses(self._responses_awaiting_commit.release_up_to(position.sequence), now)
+        return self._release_responses(
+            self._responses_awaiting_commit.release_committed_waiters(position.sequence), now
+        )
 
-    def release_responses_if_leased(self, now: float) -> list[Respond]:
+    def release_reads_if_lease_valid(self, now: float) -> list[Respond]:
         """Release the read responses that were waiting for the leader lease, if that lease is valid again."""
         waiting, self.responses_awaiting_lease = self.responses_awaiting_lease, []
         return self._release_responses(waiting, now)
@@ -238,10 +242,14 @@ class QueryGate:
         """Check again whether a quorum responds, and return errors for the held query responses that have timed out."""
         with suppress(Error):
             self._check_quorum(now)
-        late = [*self._responses_awaiting_commit.remove_matching(lambda one: self._has_timed_out(one, now))]
-        late += [one for one in self.responses_awaiting_lease if self._has_timed_out(one, now)]
+        late = [
+            *self._responses_awaiting_commit.remove_matching_waiters(
+                lambda one: self._has_response_timed_out(one, now)
+            )
+        ]
+        late += [one for one in self.responses_awaiting_lease if self._has_response_timed_out(one, now)]
         self.responses_awaiting_lease = [
-            one for one in self.responses_awaiting_lease if not self._has_timed_out(one, now)
+            one for one in self.responses_awaiting_lease if not self._has_response_timed_out(one, now)
         ]
         return [self._error_response(one) for one in late]
 
@@ -255,7 +263,7 @@ class QueryGate:
         self.responses_awaiting_lease = []
         return [self._error_response(one) for one in waiting]
 
-    def _release_responses(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
+    def _release_responses(self, waiting: Sequence[ResponseAwaitingCommit], now: float) -> list[Respond]:
         """Return the effects that send clients these held responses, whose log entries are now committed.
 
         A read's response also needs a valid lease, whereas a write's commit proves leadership.
@@ -264,21 +272,21 @@ class QueryGate:
         if reads and not self._leader.holds_lease(now):
             self.responses_awaiting_lease += reads
             waiting = [one for one in waiting if one.is_write]
-        return [Respond(one.request_token, one.required_position, None) for one in waiting]
+        return [Respond(one.request_token, one.required_commit_position, None) for one in waiting]
 
-    def _has_timed_out(self, waiting: HeldResponse, now: float) -> bool:
+    def _has_response_timed_out(self, waiting: ResponseAwaitingCommit, now: float) -> bool:
         if waiting.deadline <= now or waiting.commit_wait_started_at is None:
             return waiting.deadline <= now
         return (
-            now - max(waiting.commit_wait_started_at, self._leader.commit_index.advanced_at)
+            now - max(waiting.commit_wait_started_at, self._leader.commit_index.last_advanced_at)
             >= limits.CONFIRM_SECONDS
         )
 
     # Errors
 
-    def _error_response(self, waiting: HeldResponse) -> Respond:
+    def _error_response(self, waiting: ResponseAwaitingCommit) -> Respond:
         error = self._outcome_unknown_error() if waiting.is_write else self._unavailable_error()
-        return Respond(waiting.request_token, waiting.required_position, error)
+        return Respond(waiting.request_token, waiting.required_commit_position, error)
 
     def _outcome_unknown_error(self) -> OutcomeUnknown:
         if self._is_stopped:

@@ -11,7 +11,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError
 from raylite.policies.limits import MAX_KEPT_LOG_DIGESTS, RECOVERY_EPOCH_JUMP
 
-_MEMORY_BYTES_PER_ITEM = 180
+_MEMORY_BYTES_PER_DIGEST_OR_EPOCH = 180
 """The approximate bytes of memory that `LogHistory` uses for each digest or epoch that it keeps."""
 
 
@@ -36,7 +36,7 @@ class LogHistory:
     @property
     def memory_bytes(self) -> int:
         """An estimate of the history's size in memory."""
-        return (len(self._digests_by_sequence) + len(self._epoch_table)) * _MEMORY_BYTES_PER_ITEM
+        return (len(self._digests_by_sequence) + len(self._epoch_table)) * _MEMORY_BYTES_PER_DIGEST_OR_EPOCH
 
     def merge_epoch_table(self, epochs: Iterable[tuple[int, int]]) -> None:
         """Adopt a leader's table of epochs, and keep the local epochs that are newer."""
@@ -72,7 +72,7 @@ class LogHistory:
             lost = "refers to a state that was lost when this database was rebuilt from cold storage"
             raise BookmarkError(
                 str(bookmark),
-                lost if self._was_lost_in_rebuild(bookmark) else "is not in this database's history",
+                lost if self._was_entry_lost_in_rebuild(bookmark) else "is not in this database's history",
             )
 
     def contains(self, bookmark: Bookmark) -> bool:
@@ -94,10 +94,10 @@ class LogHistory:
         return (
             self.reaches_position(committed)
             and not self._matches_digest_or_epoch(committed)
-            and not self._was_lost_in_rebuild(committed)
+            and not self._was_entry_lost_in_rebuild(committed)
         )
 
-    def _was_lost_in_rebuild(self, bookmark: Bookmark) -> bool:
+    def _was_entry_lost_in_rebuild(self, bookmark: Bookmark) -> bool:
         """Return whether the entry was lost in a rebuild from cold storage, which leaves a gap in the epochs."""
         before = 0
         for epoch, first in self._epoch_table:
@@ -111,10 +111,10 @@ class LogHistory:
         digest = self._digests_by_sequence.get(bookmark.sequence)
         if digest is not None:
             return digest == bookmark.digest
-        epoch = self._epoch_of(bookmark.sequence)
+        epoch = self._epoch_of_sequence(bookmark.sequence)
         return bookmark.sequence == 0 or epoch is None or epoch == bookmark.epoch
 
-    def _epoch_of(self, sequence: int) -> int | None:
+    def _epoch_of_sequence(self, sequence: int) -> int | None:
         """Return the epoch of the entry with this sequence number, or None if the epoch table starts after it.
 
         That happens in a replica that has just started.

@@ -16,7 +16,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Corrupt
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
 
-_OUTCOME_OVERHEAD_BYTES: Final = 220
+_MEMORY_OVERHEAD_BYTES_PER_KEY: Final = 220
 """The approximate memory overhead, in Python objects and a dictionary slot, of one idempotency key and its result."""
 
 
@@ -46,12 +46,12 @@ class IdempotencyKeys:
         self.evicted_through_sequence = floor
         self._max_keys, self._max_bytes = max_keys, max_bytes
         self._outcomes_by_key: dict[bytes, tuple[int, bytes]] = {}
-        self._outcome_bytes = 0
+        self._total_write_outcome_bytes = 0
 
     @property
     def memory_bytes(self) -> int:
         """An estimate of the table's size in memory."""
-        return self._outcome_bytes + len(self._outcomes_by_key) * _OUTCOME_OVERHEAD_BYTES
+        return self._total_write_outcome_bytes + len(self._outcomes_by_key) * _MEMORY_OVERHEAD_BYTES_PER_KEY
 
     def add_encoded_outcomes(self, sequence: int, outcomes: bytes) -> None:
         """Add the idempotency keys and write results encoded in the next log entry's header, or raise `Corrupt`."""
@@ -79,25 +79,31 @@ class IdempotencyKeys:
                 )
             _, before = self._outcomes_by_key.pop(keyed_outcome[:IDEMPOTENCY_KEY_BYTES], (0, b""))
             self._outcomes_by_key[keyed_outcome[:IDEMPOTENCY_KEY_BYTES]] = sequence, keyed_outcome
-            self._outcome_bytes += len(keyed_outcome) - len(before)
-            while len(self._outcomes_by_key) > self._max_keys or self._outcome_bytes > self._max_bytes:
+            self._total_write_outcome_bytes += len(keyed_outcome) - len(before)
+            while (
+                len(self._outcomes_by_key) > self._max_keys
+                or self._total_write_outcome_bytes > self._max_bytes
+            ):
                 key = next(iter(self._outcomes_by_key))
                 self.evicted_through_sequence, oldest = self._outcomes_by_key.pop(key)
-                self._outcome_bytes -= len(oldest)
+                self._total_write_outcome_bytes -= len(oldest)
 
     def find_outcome(self, key: bytes) -> bytes | None:
         """Return the encoded result of the write with this key, or None if the key is unknown."""
         found = self._outcomes_by_key.get(key)
         return found[1][IDEMPOTENCY_KEY_BYTES:] if found else None
 
-    def may_have_evicted_since(self, since: int) -> bool:
+    def may_have_evicted_keys_since(self, since: int) -> bool:
         """Return whether a key of an entry after the sequence number `since` may have been evicted."""
         return since < self.evicted_through_sequence
 
     def copy(self) -> IdempotencyKeys:
         """Return an independent copy of this table of idempotency keys."""
         other = type(self)(self.evicted_through_sequence, max_keys=self._max_keys, max_bytes=self._max_bytes)
-        other._outcomes_by_key, other._outcome_bytes = dict(self._outcomes_by_key), self._outcome_bytes
+        other._outcomes_by_key, other._total_write_outcome_bytes = (
+            dict(self._outcomes_by_key),
+            self._total_write_outcome_bytes,
+        )
         return other
 
     def encode(self) -> bytes:

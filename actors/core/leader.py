@@ -20,7 +20,7 @@ from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, PeerCatchUp
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.progress import PeerProgress, PeerState, follower_peer_id
 from raylite.actors.core.quorum import CommitIndex, Voters
-from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, AppendSender, FlowLimits, SendAppend
+from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, AppendSender, ReplicationFlowLimits, SendAppend
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.actors.core.window import ChunkWindow
 from raylite.policies.bookmark import Bookmark
@@ -40,10 +40,10 @@ class MembershipChange:
     Attributes:
         target_members: The new member set, while its new followers are catching up.
         _proposed_members: The membership whose entry has been requested but not yet written.
-        _uncommitted_entry_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is
+        _uncommitted_entry_end_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is
             committed.
-        _awaits_first_commit: Nothing is committed in this epoch yet, so the only copy of the adopted log may be on a
-            follower that is no longer a member.
+        _awaits_first_commit_of_epoch: Nothing is committed in this epoch yet, so the only copy of the adopted log may
+            be on a follower that is no longer a member.
         _has_members_entry_in_epoch: A MEMBERS entry has been written in this epoch.
     """
 
@@ -51,12 +51,12 @@ class MembershipChange:
         self._voters, self._commit_index = voters, commit_index
         self.target_members: tuple[Member, ...] = ()
         self._proposed_members: Members | None = None
-        self._uncommitted_entry_ordinal = 0
-        self._awaits_first_commit = True
+        self._uncommitted_entry_end_ordinal = 0
+        self._awaits_first_commit_of_epoch = True
         self._has_members_entry_in_epoch = False
 
     @property
-    def pending_replacement(self) -> tuple[Member, Member] | None:
+    def pending_member_replacement(self) -> tuple[Member, Member] | None:
         """The member to be replaced and its replacement, while the replacement is catching up. Otherwise None."""
         pairs = zip(self._voters.members.current, self.target_members, strict=False)
         return next((pair for pair in pairs if pair[0] != pair[1]), None)
@@ -65,7 +65,7 @@ class MembershipChange:
     def in_progress(self) -> bool:
         """Whether a membership change may be unfinished or uncommitted, including one from an earlier leader."""
         changes = self.target_members or self._proposed_members or self._voters.members.incoming
-        return bool(changes or self._uncommitted_entry_ordinal or self._awaits_first_commit)
+        return bool(changes or self._uncommitted_entry_end_ordinal or self._awaits_first_commit_of_epoch)
 
     def start(self, following: tuple[Member, ...], now: float) -> list[ProposeMembers]:
         """Start a change to the member set `following`. New followers must first store every committed entry.
@@ -111,19 +111,22 @@ class MembershipChange:
         The entry ends at the chunk number `ordinal`.
         """
         self._has_members_entry_in_epoch = True
-        self._proposed_members, self._uncommitted_entry_ordinal = None, ordinal
+        self._proposed_members, self._uncommitted_entry_end_ordinal = None, ordinal
         self._voters.set_members(members, now)
 
     def on_commit_advanced(self) -> list[ProposeMembers]:
         """Take the next step of the membership change, if any, after the commit index has advanced."""
         following = self._voters.members.incoming
-        if self._uncommitted_entry_ordinal > self._commit_index.committed_ordinal:
+        if self._uncommitted_entry_end_ordinal > self._commit_index.committed_chunk_ordinal:
             return []
         if not (
-            self._uncommitted_entry_ordinal or self.target_members or following or self._awaits_first_commit
+            self._uncommitted_entry_end_ordinal
+            or self.target_members
+            or following
+            or self._awaits_first_commit_of_epoch
         ):
             return []
-        self._uncommitted_entry_ordinal, self._awaits_first_commit = 0, False
+        self._uncommitted_entry_end_ordinal, self._awaits_first_commit_of_epoch = 0, False
         if following:
             return self._propose_members(Members(following)) if self._proposed_members is None else []
         self._voters.drop_former_members(self.target_members)
@@ -132,9 +135,9 @@ class MembershipChange:
     def _are_new_followers_caught_up(self) -> bool:
         current = self._voters.members.current
         newcomers = [member for member in self.target_members if member not in current]
-        committed = self._commit_index.committed_ordinal
+        committed = self._commit_index.committed_chunk_ordinal
         return self.target_members != current and all(
-            self._voters.acked_ordinal(one) >= committed for one in newcomers
+            self._voters.acked_chunk_ordinal(one) >= committed for one in newcomers
         )
 
     def _propose_members(self, members: Members) -> list[ProposeMembers]:
@@ -154,14 +157,21 @@ class Fenced(msgspec.Struct, frozen=True):
     epoch: int
 
 
-class SendDiverged(msgspec.Struct, frozen=True):
+class NotifyReplicaOfDivergence(msgspec.Struct, frozen=True):
     """An effect: tell a replica that its last entry is not in the leader's log."""
 
-    peer: str
+    peer_id: str
 
 
 Effect = (
-    SendAppend | ForwardChunks | FetchChunks | SendRebase | Committed | Fenced | SendDiverged | ProposeMembers
+    SendAppend
+    | ForwardChunks
+    | FetchChunks
+    | SendRebase
+    | Committed
+    | Fenced
+    | NotifyReplicaOfDivergence
+    | ProposeMembers
 )
 
 
@@ -173,15 +183,19 @@ class Leader:
         voters: The peers that count towards a quorum.
         commit_index: How far the log is committed.
         has_follower_low_on_space: A follower has reported low disk space, and has not yet reported free space again.
-        clock_offset_us: The offset from this process's monotonic clock to Unix time, in microseconds. None means that
-            the local wall clock is used.
+        monotonic_to_unix_offset_us: The offset from this process's monotonic clock to Unix time, in microseconds. None
+            means that the local wall clock is used.
     """
 
     def __init__(
-        self, database: str, adopted: AdoptedLog, now: float, bounds: FlowLimits = DEFAULT_FLOW_LIMITS
+        self,
+        database: str,
+        adopted: AdoptedLog,
+        now: float,
+        bounds: ReplicationFlowLimits = DEFAULT_FLOW_LIMITS,
     ) -> None:
         self.database, self.epoch = database, adopted.epoch
-        self.clock_offset_us, self._is_clock_offset_exact = adopted.clock_offset_us, False
+        self.monotonic_to_unix_offset_us, self._is_clock_offset_from_appends = adopted.clock_offset_us, False
         self.is_fenced = self.has_follower_low_on_space = False
         self.chunk_window = ChunkWindow(adopted.tail)
         self.peers: dict[str, PeerProgress] = {}
@@ -192,7 +206,7 @@ class Leader:
         self._membership_change = self._make_membership_change()
         self._flow_limits = bounds
         self._append_sender = self._make_append_sender()
-        self._peer_catch_up = self._make_catch_up()
+        self._peer_catch_up = self._make_peer_catch_up()
 
     def _make_voters(self, members: Members, now: float) -> Voters:
         return Voters(members, self.peers, self.chunk_window, now)
@@ -206,7 +220,7 @@ class Leader:
     def _make_append_sender(self) -> AppendSender:
         return AppendSender(self.chunk_window, self.commit_index, self._flow_limits)
 
-    def _make_catch_up(self) -> PeerCatchUp:
+    def _make_peer_catch_up(self) -> PeerCatchUp:
         return PeerCatchUp(self.chunk_window, self.peers, self.commit_index, self._append_sender)
 
     # State
@@ -224,7 +238,7 @@ class Leader:
     @property
     def pending_member_replacement(self) -> tuple[Member, Member] | None:
         """The member to be replaced and its replacement, while the replacement is catching up. Otherwise None."""
-        return self._membership_change.pending_replacement
+        return self._membership_change.pending_member_replacement
 
     def is_new_follower_progressing(self, newcomer: Member, now: float) -> bool:
         """Return whether a new follower is responsive and accepts appends."""
@@ -237,12 +251,12 @@ class Leader:
         return self.is_changing_members or any(one.has_no_log for one in self.peers.values())
 
     @property
-    def conflicting_commits(self) -> dict[Member, Bookmark]:
+    def conflicting_follower_commits(self) -> dict[Member, Bookmark]:
         """The followers that hold committed entries which this log lacks, with their commit positions."""
         return {
-            one.member: one.conflicting_commit_position
+            one.follower_member: one.conflicting_commit_position
             for one in self.peers.values()
-            if one.member and one.conflicting_commit_position
+            if one.follower_member and one.conflicting_commit_position
         }
 
     @property
@@ -253,17 +267,23 @@ class Leader:
     @property
     def followers_with_matching_log(self) -> list[Member]:
         """The followers whose logs match this leader's at least up to the start of its in-memory window of chunks."""
-        return self.voters.followers_acked_through(self.chunk_window.first_ordinal)
+        return self.voters.followers_that_acked_chunks(self.chunk_window.first_ordinal)
 
     def is_adopted_log_unavailable(self, now: float) -> bool:
         """Return whether no follower can supply the log that this leader chose to continue when it was elected.
 
         That is the case if a quorum reports that it lacks that log, and no responsive follower has it.
         """
-        there = [peer for peer in self.peers.values() if peer.member is not None and peer.is_connected]
-        without = [peer.member for peer in there if peer.member and peer.state is PeerState.CATCHING_UP]
+        there = [
+            peer for peer in self.peers.values() if peer.follower_member is not None and peer.is_connected
+        ]
+        without = [
+            peer.follower_member
+            for peer in there
+            if peer.follower_member and peer.state is PeerState.CATCHING_UP
+        ]
         has_log = any(
-            peer.acked_ordinal >= self.chunk_window.first_ordinal and peer.is_responsive(now)
+            peer.acked_chunk_ordinal >= self.chunk_window.first_ordinal and peer.is_responsive(now)
             for peer in there
         )
         return not has_log and is_quorum(self.members, without)
@@ -279,7 +299,7 @@ class Leader:
 
     def holds_lease(self, now: float) -> bool:
         """Return whether the lease is valid, which proves that no other leader has committed anything yet."""
-        return not self.is_fenced and now < self.voters.leased_until()
+        return not self.is_fenced and now < self.voters.lease_expires_at()
 
     # Events
 
@@ -314,11 +334,11 @@ class Leader:
         peer = self.peers[replica] = self._make_replica_peer(replica, committed, now)
         ordinal = self.chunk_window.ordinal_after(committed)
         if ordinal is not None:
-            peer.stream_from(ordinal, committed)
-            return self._append_sender.send_pending_or_heartbeat(peer, now)
+            peer.start_streaming_from(ordinal, committed)
+            return self._append_sender.send_chunks_or_heartbeat(peer, now)
         if committed.sequence >= self.chunk_window.start_position.sequence:
             return self._drop_diverged_replica(peer)
-        return self._peer_catch_up.start_fetch(peer, committed, now)
+        return self._peer_catch_up.start_fetching_chunks(peer, committed, now)
 
     def on_peer_disconnected(self, peer_id: str) -> None:
         """Handle a lost connection. A replica is forgotten, but a follower stays a member."""
@@ -326,10 +346,10 @@ class Leader:
         if peer is None:
             return
         peer.disconnect()
-        if peer.member is None:
+        if peer.follower_member is None:
             del self.peers[peer_id]
 
-    def isolate_follower(self, peer_id: str, committed: Bookmark, now: float) -> None:
+    def stop_replicating_to_follower(self, peer_id: str, committed: Bookmark, now: float) -> None:
         """Stop replicating to a follower that has a committed entry which this log lacks, to preserve its log."""
         peer = self.peers[peer_id]
         peer.record_reply(now)
@@ -345,7 +365,7 @@ class Leader:
             return []
         if first < self.chunk_window.first_ordinal:
             return [self._append_sender.send_probe(peer, now)]
-        return self._peer_catch_up.start_fetch(peer, self.chunk_window.position_before(first), now)
+        return self._peer_catch_up.start_fetching_chunks(peer, self.chunk_window.position_before(first), now)
 
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats, and retry overdue probes and fetches. Call this at least ten times per lease."""
@@ -358,7 +378,7 @@ class Leader:
             elif self._is_heartbeat_due(peer, now):
                 effects.append(self._append_sender.send_heartbeat(peer, now))
             elif peer.should_retry_fetch() and peer.catch_up_position is not None:
-                effects += self._peer_catch_up.start_fetch(peer, peer.catch_up_position, now)
+                effects += self._peer_catch_up.start_fetching_chunks(peer, peer.catch_up_position, now)
         return effects
 
     def _is_heartbeat_due(self, peer: PeerProgress, now: float) -> bool:
@@ -372,13 +392,13 @@ class Leader:
         adopted.
         """
         middle = self.voters.median_clock_offset_us(now)
-        if middle is None or self.clock_offset_us is None:
+        if middle is None or self.monotonic_to_unix_offset_us is None:
             return
         if (
-            not self._is_clock_offset_exact
-            or abs(middle - self.clock_offset_us) > FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
+            not self._is_clock_offset_from_appends
+            or abs(middle - self.monotonic_to_unix_offset_us) > FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
         ):
-            self.clock_offset_us, self._is_clock_offset_exact = middle, True
+            self.monotonic_to_unix_offset_us, self._is_clock_offset_from_appends = middle, True
 
     # Replies
 
@@ -393,7 +413,7 @@ class Leader:
             case m.LogMismatch() if reply.epoch == self.epoch:
                 return self._on_log_mismatch(peer, reply, now)
             case m.Rebased() if reply.epoch == self.epoch:
-                return self._peer_catch_up.on_rebased(peer, reply, now)
+                return self._peer_catch_up.on_log_rebased_reply(peer, reply, now)
             case m.DiskFull() if reply.epoch == self.epoch:
                 return self._on_disk_full(peer, reply, now)
             case m.NoSuchLog():
@@ -435,31 +455,37 @@ class Leader:
         log may end in the middle of the base entry itself.
         """
         lags = reply.after.sequence <= reply.base.sequence and reply.after != reply.base
-        compacted = lags and self._peer_catch_up.is_in_leader_log(reply.base, peer.window_start_at_fetch)
-        if peer.member is None and (compacted or self._is_outside_window(reply.after)):
+        compacted = lags and self._peer_catch_up.is_in_leader_log(
+            reply.base, peer.chunk_window_start_at_last_fetch
+        )
+        if peer.follower_member is None and (compacted or self._is_outside_chunk_window(reply.after)):
             return self._drop_diverged_replica(peer)
-        if peer.member is not None and compacted and reply.start is not None:
-            return self._peer_catch_up.send_rebase(peer, reply.start, now)
+        if peer.follower_member is not None and compacted and reply.start is not None:
+            return self._peer_catch_up.send_new_log_base(peer, reply.start, now)
         peer.record_failed_fetch()
         return []
 
     def _on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> Sequence[Effect]:
         peer.record_ack(
-            reply.number, now, leased=reply.leased, has_space=reply.has_space, wall_us=reply.wall_clock_us
+            reply.number,
+            now,
+            lease_granted=reply.lease_granted,
+            has_space=reply.has_space,
+            wall_us=reply.wall_clock_us,
         )
         self.has_follower_low_on_space = self.has_follower_low_on_space or not reply.has_space
         ordinal = self.chunk_window.ordinal_after(reply.position)
         if ordinal is None:
-            peer.acked_position_before_window = reply.position
-            return self._peer_catch_up.on_appended(peer, reply, now)
-        peer.acked_ordinal = max(peer.acked_ordinal, ordinal)
-        if peer.state is not PeerState.STREAMING and peer.was_sent_since_probe(reply.number):
-            peer.stream_from(ordinal, reply.position)
+            peer.acked_position_while_lagging = reply.position
+            return self._peer_catch_up.on_append_acknowledged(peer, reply, now)
+        peer.acked_chunk_ordinal = max(peer.acked_chunk_ordinal, ordinal)
+        if peer.state is not PeerState.STREAMING and peer.was_message_sent_since_probe(reply.number):
+            peer.start_streaming_from(ordinal, reply.position)
         effects: list[Effect] = []
-        if peer.member is not None and ordinal > self.commit_index.committed_ordinal:
+        if peer.follower_member is not None and ordinal > self.commit_index.committed_chunk_ordinal:
             effects += self._advance_commit(now)
         effects += self._append_sender.send_pending_chunks(peer, now)
-        if not reply.bootstrapped and peer.member in self.members.all_members:
+        if not reply.bootstrapped and peer.follower_member in self.members.all_members:
             effects += self._membership_change.propose_current_members()
         if self._membership_change.target_members:
             effects += self._membership_change.propose_if_caught_up()
@@ -470,31 +496,33 @@ class Leader:
         if not self.commit_index.advance(now):
             return []
         effects: list[Effect] = [Committed(self.commit_index.position)]
-        if self.chunk_window.size_bytes > self._flow_limits.window_bytes:
-            self.chunk_window.shrink(self._flow_limits.window_bytes, self.commit_index.committed_ordinal)
+        if self.chunk_window.size_bytes > self._flow_limits.chunk_window_bytes:
+            self.chunk_window.shrink(
+                self._flow_limits.chunk_window_bytes, self.commit_index.committed_chunk_ordinal
+            )
             effects += self._peer_catch_up.start_fetches_for_lagging_peers(now)
         for peer in self.peers.values():
-            if peer.member is None and peer.state is PeerState.STREAMING:
-                effects += self._append_sender.send_pending_or_heartbeat(peer, now)
+            if peer.follower_member is None and peer.state is PeerState.STREAMING:
+                effects += self._append_sender.send_chunks_or_heartbeat(peer, now)
         return [*effects, *self._membership_change.on_commit_advanced()]
 
     def _on_log_mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:
-        if not peer.was_sent_since_probe(reply.number):
+        if not peer.was_message_sent_since_probe(reply.number):
             return []
         peer.record_reply(now)
         peer.conflicting_commit_position = None
         for position in (reply.tail, reply.committed):
             ordinal = self.chunk_window.ordinal_after(position)
             if ordinal is not None:
-                peer.stream_from(ordinal, position)
+                peer.start_streaming_from(ordinal, position)
                 return self._append_sender.send_pending_chunks(peer, now)
         # Resume after chunks that were acknowledged late. Otherwise a large entry on a slow link would never complete.
-        reached, peer.acked_position_before_window = (
-            peer.acked_position_before_window or reply.committed,
+        reached, peer.acked_position_while_lagging = (
+            peer.acked_position_while_lagging or reply.committed,
             None,
         )
         after = max(reply.committed, reached, key=lambda position: position.sequence)
-        return self._peer_catch_up.start_fetch(peer, after, now)
+        return self._peer_catch_up.start_fetching_chunks(peer, after, now)
 
     def _on_disk_full(self, peer: PeerProgress, reply: m.DiskFull, now: float) -> Sequence[Effect]:
         """Handle a peer's full disk: probe its log once, then send only heartbeats until it reports free space."""
@@ -503,16 +531,16 @@ class Leader:
         if (
             peer.state is PeerState.CATCHING_UP
             and peer.catch_up_position is not None
-            and peer.was_sent_since_probe(reply.number)
+            and peer.was_message_sent_since_probe(reply.number)
         ):
-            return self._peer_catch_up.start_fetch(peer, peer.catch_up_position, now)
-        if peer.state is PeerState.STREAMING and peer.was_sent_since_probe(reply.number):
+            return self._peer_catch_up.start_fetching_chunks(peer, peer.catch_up_position, now)
+        if peer.state is PeerState.STREAMING and peer.was_message_sent_since_probe(reply.number):
             return [self._append_sender.send_probe(peer, now)]
         return []
 
-    def _is_outside_window(self, position: Bookmark) -> bool:
+    def _is_outside_chunk_window(self, position: Bookmark) -> bool:
         return self.chunk_window.ordinal_after(position) is None
 
     def _drop_diverged_replica(self, peer: PeerProgress) -> list[Effect]:
         del self.peers[peer.id]
-        return [SendDiverged(peer.id)]
+        return [NotifyReplicaOfDivergence(peer.id)]

@@ -23,14 +23,14 @@ from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
 
 
-class UnindexedRange(msgspec.Struct, frozen=True):
+class UnindexedLogRange(msgspec.Struct, frozen=True):
     """A committed part of a follower's log that is still in the journal on disk, but no longer in the in-memory index.
 
-    Its chunks follow `start_base`, end at `end_position`, and are stored in the journal segments `first_segment` to
-    `last_segment`.
+    Its chunks follow `preceding_log_base`, end at `end_position`, and are stored in the journal segments
+    `first_segment` to `last_segment`.
     """
 
-    start_base: LogBase
+    preceding_log_base: LogBase
     end_position: Bookmark
     first_segment: int
     last_segment: int
@@ -44,34 +44,34 @@ class StoredLog:
         unindexed_ranges: The committed ranges before the index.
         commit_position: The commit position. It lies within the index and never decreases. Entries up to it are never
             truncated.
-        join_record_segment: The journal segment that records the follower's join.
-        base_record_segment: The journal segment that records the log's base.
+        segment_with_join_record: The journal segment that records the follower's join.
+        segment_with_base_record: The journal segment that records the log's base.
     """
 
     def __init__(self, index: LogIndex, committed: Bookmark | None = None, *, join_segment: int = 0) -> None:
-        self.log_index, self.unindexed_ranges = index, list[UnindexedRange]()
+        self.log_index, self.unindexed_ranges = index, list[UnindexedLogRange]()
         self.commit_position = committed or index.base_position
-        self.join_record_segment = self.base_record_segment = join_segment
+        self.segment_with_join_record = self.segment_with_base_record = join_segment
 
     @property
     def base_position(self) -> Bookmark:
         """The position after which the log starts."""
         return (
-            self.unindexed_ranges[0].start_base.position
+            self.unindexed_ranges[0].preceding_log_base.position
             if self.unindexed_ranges
             else self.log_index.base_position
         )
 
     @property
-    def base_with_metadata(self) -> LogBase | None:
+    def log_base_with_metadata(self) -> LogBase | None:
         """The position after which the log starts, with its membership and epochs.
 
         None if the log has no members yet.
         """
         return (
-            self.unindexed_ranges[0].start_base
+            self.unindexed_ranges[0].preceding_log_base
             if self.unindexed_ranges
-            else self.log_index.base_after_chunks(0)
+            else self.log_index.log_base_after_compacting(0)
         )
 
     @property
@@ -81,7 +81,7 @@ class StoredLog:
             return self.unindexed_ranges[0].first_segment
         return self.log_index.record_locations[0].segment if self.log_index.record_locations else None
 
-    def unindex_before_segment(self, segment: int) -> None:
+    def evict_index_before_segment(self, segment: int) -> None:
         """Drop from the in-memory index the committed chunks in journal segments before this one. They stay on disk."""
         index = self.log_index
         if not index.record_locations or index.record_locations[0].segment >= segment:
@@ -90,20 +90,20 @@ class StoredLog:
         count = index.round_down_to_entry_end(count)
         while count and index.position_after_chunks(count).sequence > self.commit_position.sequence:
             count = index.round_down_to_entry_end(count - 1)
-        start, end = index.base_with_earliest_members, index.base_after_chunks(count)
+        start, end = index.log_base_with_first_membership, index.log_base_after_compacting(count)
         if count and start and end:
             first, last = index.record_locations[0].segment, index.record_locations[count - 1].segment
-            self.unindexed_ranges.append(UnindexedRange(start, end.position, first, last))
+            self.unindexed_ranges.append(UnindexedLogRange(start, end.position, first, last))
             index.compact(count, end)
 
-    def unindexed_range_after(self, position: Bookmark) -> UnindexedRange | None:
+    def unindexed_range_after(self, position: Bookmark) -> UnindexedLogRange | None:
         """Return the range of chunks that follows `position` and is on disk but not in the in-memory index, or None."""
         if (
             position == self.log_index.base_position
             or position.sequence > self.log_index.base_position.sequence
         ):
             return None
-        starts = ((part, part.start_base.position) for part in reversed(self.unindexed_ranges))
+        starts = ((part, part.preceding_log_base.position) for part in reversed(self.unindexed_ranges))
         return next((part for part, at in starts if at == position or at.sequence < position.sequence), None)
 
     def bootstrap(self, members: Members, base: LogBase | None) -> list[StoreEffect]:
@@ -114,11 +114,13 @@ class StoredLog:
         if self.log_index.members is not None:
             return []
         if base is not None:
-            return self.rebase(base)  # one record stores both the base and the members, atomically
+            return self.restart_after_entry(
+                base
+            )  # one record stores both the base and the members, atomically
         self.log_index.set_initial_members(members)
         return [StoreInitialMembers(members)]
 
-    def rebase(self, base: LogBase) -> list[StoreEffect]:
+    def restart_after_entry(self, base: LogBase) -> list[StoreEffect]:
         """Restart the log after the committed entry `base`. Do nothing if the log has that entry or a later commit."""
         if (
             self.log_index.count_chunks_through(base.position) is not None
@@ -137,13 +139,15 @@ class StoredLog:
         base: LogBase | None = None
         if end.sequence < self.log_index.base_position.sequence:
             passed = bisect_right(
-                self.unindexed_ranges, end.sequence, key=lambda part: part.start_base.position.sequence
+                self.unindexed_ranges,
+                end.sequence,
+                key=lambda part: part.preceding_log_base.position.sequence,
             )
-            base = self.unindexed_ranges[passed - 1].start_base if passed else None
+            base = self.unindexed_ranges[passed - 1].preceding_log_base if passed else None
         elif (
             count := self.log_index.count_chunks_through(end)
         ) is not None and self.log_index.round_down_to_entry_end(count) == count:
-            base = self.log_index.base_after_chunks(count)
+            base = self.log_index.log_base_after_compacting(count)
         if base is None or base.position == self.base_position:
             return []
         self.set_base(base)
@@ -156,16 +160,16 @@ class StoredLog:
             passed = bisect_right(
                 self.unindexed_ranges,
                 base.position.sequence,
-                key=lambda part: part.start_base.position.sequence,
+                key=lambda part: part.preceding_log_base.position.sequence,
             )
             if passed:
                 self.unindexed_ranges[:passed] = [
-                    msgspec.structs.replace(self.unindexed_ranges[passed - 1], start_base=base)
+                    msgspec.structs.replace(self.unindexed_ranges[passed - 1], preceding_log_base=base)
                 ]
             return
         self.unindexed_ranges = []
         if count is None:
-            self.log_index = LogIndex.starting_after(base)
+            self.log_index = LogIndex.create_starting_after(base)
         elif count:
             self.log_index.compact(count, base)
         self.commit_position = max(

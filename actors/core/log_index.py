@@ -47,7 +47,7 @@ class LogIndex:
         self.base_position, self._base_timestamp_us = base, base_us
         self.chunks: list[Chunk] = []
         self.record_locations: list[RecordLocation] = []
-        self._complete_chunk_count = self._compacted_chunk_count = 0
+        self._chunks_in_complete_entries = self._compacted_chunk_count = 0
         self._chunk_counts_by_digest: dict[bytes, int] = {base.digest: 0}
         self._membership_history: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
         self.epoch_table: list[tuple[int, int]] = list(epochs)
@@ -55,19 +55,21 @@ class LogIndex:
             self.append(chunk)
 
     @classmethod
-    def starting_after(cls, base: LogBase, chunks: Iterable[Chunk] = ()) -> LogIndex:
+    def create_starting_after(cls, base: LogBase, chunks: Iterable[Chunk] = ()) -> LogIndex:
         """Return the index of a log that starts after `base`."""
-        return cls(base.position, base.members, chunks, epochs=base.epoch_table, base_us=base.time_us)
+        return cls(
+            base.position, base.members, chunks, epochs=base.epoch_table, base_us=base.entry_unix_time_us
+        )
 
     @property
     def last_entry_position(self) -> Bookmark:
         """The position of the last complete entry, or the position after which the log starts if there is none."""
-        return self.position_after_chunks(self._complete_chunk_count)
+        return self.position_after_chunks(self._chunks_in_complete_entries)
 
     @property
-    def tail_timestamp_us(self) -> int:
+    def last_entry_timestamp_us(self) -> int:
         """The timestamp of the entry at `last_entry_position`, or 0 if the log has never had an entry."""
-        return self._timestamp_us_after_chunks(self._complete_chunk_count)
+        return self._timestamp_us_after_chunks(self._chunks_in_complete_entries)
 
     @property
     def members(self) -> Members | None:
@@ -96,7 +98,7 @@ class LogIndex:
             count -= 1
         return count
 
-    def base_after_chunks(self, count: int) -> LogBase | None:
+    def log_base_after_compacting(self, count: int) -> LogBase | None:
         """Return the start position and metadata that the log would have if its first `count` chunks were compacted.
 
         The chunks must end with a complete entry. Returns None if the log has no membership at that point.
@@ -109,17 +111,17 @@ class LogIndex:
         return LogBase(position, members, epochs, self._timestamp_us_after_chunks(count))
 
     @property
-    def base_with_earliest_members(self) -> LogBase | None:
+    def log_base_with_first_membership(self) -> LogBase | None:
         """The entry after which this index starts, with its membership and epochs.
 
         If the membership at that entry is unknown, the first membership in the log is used.
         """
-        return self.base_after_chunks(0) or (
+        return self.log_base_after_compacting(0) or (
             LogBase(self.base_position, self._membership_history[0][1]) if self._membership_history else None
         )
 
     def _timestamp_us_after_chunks(self, count: int) -> int:
-        return self.chunks[count - 1].time_us if count else self._base_timestamp_us
+        return self.chunks[count - 1].unix_time_us if count else self._base_timestamp_us
 
     def append(self, chunk: Chunk) -> None:
         """Append a chunk to the index. Raise `Corrupt` if it cannot follow the last chunk."""
@@ -144,7 +146,7 @@ class LogIndex:
         count = len(self.chunks)
         self._chunk_counts_by_digest[position.digest] = count + self._compacted_chunk_count
         if chunk.is_last_in_entry:
-            self._complete_chunk_count = count
+            self._chunks_in_complete_entries = count
             if chunk.new_members is not None:
                 self._membership_history.append((count - 1, chunk.new_members))
         if not self.epoch_table or self.epoch_table[-1][0] != position.epoch:
@@ -156,8 +158,8 @@ class LogIndex:
             del self._chunk_counts_by_digest[position.digest]
         del self.chunks[:count], self.record_locations[:count]
         self._compacted_chunk_count += count
-        self._complete_chunk_count -= count
-        self.base_position, self._base_timestamp_us = base.position, base.time_us
+        self._chunks_in_complete_entries -= count
+        self.base_position, self._base_timestamp_us = base.position, base.entry_unix_time_us
         later = [(at - count, members) for at, members in self._membership_history if at >= count]
         self._membership_history = [(-1, base.members), *later]
 
@@ -166,7 +168,7 @@ class LogIndex:
         for chunk in self.chunks[count:]:
             del self._chunk_counts_by_digest[chunk.position.digest]
         del self.chunks[count:], self.record_locations[count:]
-        self._complete_chunk_count = self.round_down_to_entry_end(count)
+        self._chunks_in_complete_entries = self.round_down_to_entry_end(count)
         while self._membership_history and self._membership_history[-1][0] >= count:
             self._membership_history.pop()
         end = self.position_after_chunks(count)
@@ -180,15 +182,15 @@ class LogBase(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         members: The latest membership.
         epoch_table: Pairs of an epoch and the sequence number of its first entry, in ascending order.
-        time_us: The entry's timestamp.
+        entry_unix_time_us: The entry's timestamp.
     """
 
     position: Bookmark
     members: Members
     epoch_table: tuple[tuple[int, int], ...] = ()
-    time_us: int = 0
+    entry_unix_time_us: int = 0
 
-    def advanced_past(self, chunks: Sequence[Chunk]) -> LogBase:
+    def advanced_past_chunks(self, chunks: Sequence[Chunk]) -> LogBase:
         """Return the log's new start position and metadata, once these chunks are dropped from its front.
 
         They must directly follow this base, and end with a complete entry.
@@ -198,4 +200,4 @@ class LogBase(msgspec.Struct, frozen=True, array_like=True):
         for chunk in chunks:
             if not epochs or epochs[-1][0] != chunk.position.epoch:
                 record_epoch_start(epochs, chunk.position)
-        return LogBase(chunks[-1].position, members, tuple(epochs), chunks[-1].time_us)
+        return LogBase(chunks[-1].position, members, tuple(epochs), chunks[-1].unix_time_us)

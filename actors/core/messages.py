@@ -214,7 +214,8 @@ class Appended(Message, frozen=True):
     """The reply to `Append`: the log matches the leader's up to `position`. A follower has also fsynced it.
 
     Attributes:
-        leased: The append renewed the lease. It does not while a request for a higher epoch waits for the lease to end.
+        lease_granted: The append renewed the lease. It does not while a request for a higher epoch waits for the lease
+            to end.
         has_space: The disk has ample free space. If not, the leader should start no new writes, but appends in flight
             may still be stored.
         bootstrapped: The log has a membership. Without one, this follower cannot promise an epoch.
@@ -224,7 +225,7 @@ class Appended(Message, frozen=True):
     number: int
     epoch: int
     position: Bookmark
-    leased: bool = True
+    lease_granted: bool = True
     has_space: bool = True
     bootstrapped: bool = True
     wall_clock_us: int = 0

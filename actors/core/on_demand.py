@@ -12,7 +12,7 @@ from typing import Final
 from raylite.actors.core.leader import Effect, Leader
 from raylite.actors.core.progress import PeerProgress, PeerState
 from raylite.actors.core.quorum import Voters
-from raylite.actors.core.sending import FlowLimits
+from raylite.actors.core.sending import ReplicationFlowLimits
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members
@@ -22,9 +22,11 @@ LEASE_RENEWAL_MARGIN_SECONDS: Final = 1.2
 
 The margin is large enough that reads at one per second never wait for a renewal, even across regions.
 """
-IDLE_WINDOW_BYTES: Final = 16 << 10
+IDLE_LEADER_CHUNK_CACHE_BYTES: Final = 16 << 10
 """The bytes of recent log chunks that an idle leader keeps. Peers that lag further catch up from a follower."""
-HOSTED_PRIMARY_FLOW_LIMITS: Final = FlowLimits(window_bytes=4 << 20, max_inflight_bytes=4 << 20)
+HOSTED_PRIMARY_FLOW_LIMITS: Final = ReplicationFlowLimits(
+    chunk_window_bytes=4 << 20, max_inflight_bytes=4 << 20
+)
 """The replication buffer limits of a primary that shares a host process with others.
 
 A host runs hundreds of primaries, so the limits are lower than for a primary with its own process.
@@ -39,21 +41,21 @@ class OnDemandPeerProgress(PeerProgress):
 
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
         super().__init__(peer_id, member, position, now)
-        self._reply_due_since = now
+        self._awaiting_reply_since = now
 
     @property
-    def is_reply_due(self) -> bool:
+    def is_awaiting_reply(self) -> bool:
         """Whether the leader is waiting for this peer to reply or to connect."""
-        return self._reply_due_since < math.inf
+        return self._awaiting_reply_since < math.inf
 
     def silent_seconds(self, now: float) -> float:
         """Return for how many seconds the leader has waited for this peer's reply, or 0 if it expects none."""
-        return max(0.0, now - self._reply_due_since)
+        return max(0.0, now - self._awaiting_reply_since)
 
-    def expect_reply_since(self, since: float) -> None:
+    def count_as_silent_since(self, since: float) -> None:
         """Count this peer as silent from the time `since`, unless it has replied after that time."""
         if self.last_reply_at <= since:
-            self._reply_due_since = min(self._reply_due_since, since)
+            self._awaiting_reply_since = min(self._awaiting_reply_since, since)
 
     def presume_alive(self) -> None:
         """Stop counting this peer as silent, because it answers the heartbeats of the primary's host process.
@@ -61,44 +63,48 @@ class OnDemandPeerProgress(PeerProgress):
         Does nothing if a message to the peer is still unanswered, or if the peer has no log.
         """
         if not self._inflight_messages and not self.has_no_log:
-            self._reply_due_since = math.inf
+            self._awaiting_reply_since = math.inf
 
     def record_send(self, number: int, size: int, now: float) -> None:
         """Record that a message was sent to this peer, and start to wait for its reply."""
         super().record_send(number, size, now)
-        self._reply_due_since = min(self._reply_due_since, now)
+        self._awaiting_reply_since = min(self._awaiting_reply_since, now)
 
     def record_ack(
-        self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
+        self, number: int, now: float, *, lease_granted: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
         """Record the peer's acknowledgement. Keep waiting for a reply only if more messages are in flight."""
-        super().record_ack(number, now, leased=leased, has_space=has_space, wall_us=wall_us)
-        self._reply_due_since = now if self._inflight_messages else math.inf
+        super().record_ack(number, now, lease_granted=lease_granted, has_space=has_space, wall_us=wall_us)
+        self._awaiting_reply_since = now if self._inflight_messages else math.inf
 
     def record_reply(self, now: float) -> None:
         """Record a reply that is not an acknowledgement, such as a rejection, and start to wait for another reply."""
         super().record_reply(now)
-        self._reply_due_since = now
+        self._awaiting_reply_since = now
 
 
-class _OnDemandVoters(Voters):
+class _OnDemandHeartbeatVoters(Voters):
     def _make_peer(self, member: Member, now: float) -> PeerProgress:
         return OnDemandPeerProgress(
             super()._make_peer(member, now).id, member, self._chunk_window.start_position, now
         )
 
 
-class OnDemandLeader(Leader):
+class OnDemandHeartbeatLeader(Leader):
     """A leader without periodic heartbeats. It renews its lease on demand, and needs no `tick` while idle."""
 
     def __init__(
-        self, database: str, adopted: AdoptedLog, now: float, bounds: FlowLimits = HOSTED_PRIMARY_FLOW_LIMITS
+        self,
+        database: str,
+        adopted: AdoptedLog,
+        now: float,
+        bounds: ReplicationFlowLimits = HOSTED_PRIMARY_FLOW_LIMITS,
     ) -> None:
         super().__init__(database, adopted, now, bounds)
         self._renew_lease_at = -math.inf
 
     def _make_voters(self, members: Members, now: float) -> Voters:
-        return _OnDemandVoters(members, self.peers, self.chunk_window, now)
+        return _OnDemandHeartbeatVoters(members, self.peers, self.chunk_window, now)
 
     def _make_replica_peer(self, replica: str, committed: Bookmark, now: float) -> PeerProgress:
         return OnDemandPeerProgress(replica, None, committed, now)
@@ -117,25 +123,25 @@ class OnDemandLeader(Leader):
     def renew_lease_if_due(self, now: float) -> list[Effect]:
         """Start a round of heartbeats if the lease has lapsed or is about to."""
         if now >= self._renew_lease_at:
-            self._renew_lease_at = self.voters.leased_until() - LEASE_RENEWAL_MARGIN_SECONDS
+            self._renew_lease_at = self.voters.lease_expires_at() - LEASE_RENEWAL_MARGIN_SECONDS
         return self.contact_followers(now) if now >= self._renew_lease_at else []
 
     def contact_followers(self, now: float) -> list[Effect]:
         """Send a heartbeat or probe to each follower that has had none recently. Start timing out disconnected ones."""
-        self.expect_followers_to_connect(now)
+        self.start_follower_connect_timeouts(now)
         effects: list[Effect] = []
         for peer in self.peers.values():
             if peer.is_reply_overdue(now):
                 effects.append(self._append_sender.send_probe(peer, now))
-            elif peer.member is not None and peer.is_heartbeat_due(now):
+            elif peer.follower_member is not None and peer.is_heartbeat_due(now):
                 effects.append(self._append_sender.send_heartbeat(peer, now))
         return effects
 
-    def expect_followers_to_connect(self, now: float) -> None:
+    def start_follower_connect_timeouts(self, now: float) -> None:
         """Start the unresponsiveness timer of each disconnected follower, as there is now something to send to it."""
         for peer in self.peers.values():
             if peer.state is PeerState.DISCONNECTED and isinstance(peer, OnDemandPeerProgress):
-                peer.expect_reply_since(now)
+                peer.count_as_silent_since(now)
 
     def broadcast_commit_position(self, now: float) -> list[Effect]:
         """Send the commit position to the peers that lack it, without waiting for the next tick."""
@@ -145,7 +151,7 @@ class OnDemandLeader(Leader):
             if peer.state is PeerState.STREAMING and peer.sent_commit_position != self.commit_position
         ]
 
-    def peers_of_follower(self, name: str) -> list[OnDemandPeerProgress]:
+    def peer_progress_by_follower_name(self, name: str) -> list[OnDemandPeerProgress]:
         """Return the replication progress of each log of the follower with this name.
 
         While the follower rejoins there are two: its old log and its new one.
@@ -154,15 +160,15 @@ class OnDemandLeader(Leader):
             peer
             for peer in self.peers.values()
             if isinstance(peer, OnDemandPeerProgress)
-            and peer.member is not None
-            and peer.member.follower == name
+            and peer.follower_member is not None
+            and peer.follower_member.follower == name
         ]
 
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats and retries. If the leader is now idle, also shrink its in-memory window of chunks."""
         effects = super().tick(now)
-        if self.chunk_window.size_bytes > IDLE_WINDOW_BYTES and not self.needs_tick(now):
-            self.chunk_window.shrink(IDLE_WINDOW_BYTES, self.commit_index.committed_ordinal)
+        if self.chunk_window.size_bytes > IDLE_LEADER_CHUNK_CACHE_BYTES and not self.needs_tick(now):
+            self.chunk_window.shrink(IDLE_LEADER_CHUNK_CACHE_BYTES, self.commit_index.committed_chunk_ordinal)
             effects += self._peer_catch_up.start_fetches_for_lagging_peers(now)
         return effects
 
@@ -171,7 +177,7 @@ class OnDemandLeader(Leader):
 
     def _peer_needs_messages(self, peer: PeerProgress) -> bool:
         """Return whether the peer owes a reply, lacks an entry or the commit position, or is short of disk space."""
-        if isinstance(peer, OnDemandPeerProgress) and peer.is_reply_due:
+        if isinstance(peer, OnDemandPeerProgress) and peer.is_awaiting_reply:
             return True
         return peer.is_connected and (
             peer.state is not PeerState.STREAMING

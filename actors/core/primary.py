@@ -21,12 +21,12 @@ from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.gate import HeldResponse, QueryGate, Respond
+from raylite.actors.core.gate import QueryGate, Respond, ResponseAwaitingCommit
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader, ProposeMembers
-from raylite.actors.core.on_demand import OnDemandLeader
+from raylite.actors.core.on_demand import OnDemandHeartbeatLeader
 from raylite.actors.core.progress import follower_peer_id
-from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, FlowLimits
+from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, ReplicationFlowLimits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
@@ -79,7 +79,7 @@ class PrimaryStateMachine:
         directory: str,
         *,
         jitter: float,
-        bounds: FlowLimits = DEFAULT_FLOW_LIMITS,
+        bounds: ReplicationFlowLimits = DEFAULT_FLOW_LIMITS,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
         on_demand: bool = False,
     ) -> None:
@@ -111,7 +111,9 @@ class PrimaryStateMachine:
         """The followers to connect to, including those that are about to become members."""
         if self.leader is None:
             return self.takeover.members.all_members
-        return tuple(peer.member for peer in self.leader.peers.values() if peer.member is not None)
+        return tuple(
+            peer.follower_member for peer in self.leader.peers.values() if peer.follower_member is not None
+        )
 
     @property
     def commit_position(self) -> Bookmark | None:
@@ -125,7 +127,7 @@ class PrimaryStateMachine:
         """
         if self.phase is PrimaryPhase.OVER:
             return False
-        if self.phase is not PrimaryPhase.OPEN or not isinstance(self.leader, OnDemandLeader):
+        if self.phase is not PrimaryPhase.OPEN or not isinstance(self.leader, OnDemandHeartbeatLeader):
             return True
         return (self.query_gate is not None and self.query_gate.has_held_responses) or self.leader.needs_tick(
             now
@@ -135,7 +137,7 @@ class PrimaryStateMachine:
 
     def renew_lease_if_due(self, now: float) -> list[Effect]:
         """Renew the lease if it has lapsed or is about to. Call this when a read arrives or a query is rejected."""
-        leader = self._on_demand_leader()
+        leader = self._on_demand_heartbeat_leader()
         return [*leader.renew_lease_if_due(now)] if leader else []
 
     def contact_followers(self, now: float) -> list[Effect]:
@@ -143,33 +145,33 @@ class PrimaryStateMachine:
 
         Does nothing if this primary sends periodic heartbeats.
         """
-        leader = self._on_demand_leader()
+        leader = self._on_demand_heartbeat_leader()
         return [*leader.contact_followers(now)] if leader else []
 
     def broadcast_commit_position(self, now: float) -> list[Effect]:
         """Send peers the commit position, and start timing out disconnected followers. Call this before compaction."""
-        leader = self._on_demand_leader()
+        leader = self._on_demand_heartbeat_leader()
         if leader is None:
             return []
-        leader.expect_followers_to_connect(now)
+        leader.start_follower_connect_timeouts(now)
         return [*leader.broadcast_commit_position(now)]
 
     def on_follower_silent(self, name: str, since: float) -> None:
         """Record that a follower has not answered the heartbeats of this primary's host process since `since`."""
-        leader = self._on_demand_leader()
-        for peer in leader.peers_of_follower(name) if leader else ():
-            peer.expect_reply_since(since)
+        leader = self._on_demand_heartbeat_leader()
+        for peer in leader.peer_progress_by_follower_name(name) if leader else ():
+            peer.count_as_silent_since(since)
 
     def on_follower_responsive(self, name: str) -> None:
         """Record that a follower answers the heartbeats of this primary's host process."""
-        leader = self._on_demand_leader()
-        for peer in leader.peers_of_follower(name) if leader else ():
+        leader = self._on_demand_heartbeat_leader()
+        for peer in leader.peer_progress_by_follower_name(name) if leader else ():
             peer.presume_alive()
 
-    def _on_demand_leader(self) -> OnDemandLeader | None:
+    def _on_demand_heartbeat_leader(self) -> OnDemandHeartbeatLeader | None:
         return (
             self.leader
-            if isinstance(self.leader, OnDemandLeader) and self.phase is not PrimaryPhase.OVER
+            if isinstance(self.leader, OnDemandHeartbeatLeader) and self.phase is not PrimaryPhase.OVER
             else None
         )
 
@@ -190,7 +192,7 @@ class PrimaryStateMachine:
         }
         for peer in sorted(self._connected_peer_ids):
             if self.has_on_demand_heartbeats and peer in matching and peer in self.leader.peers:
-                self.leader.peers[peer].stream_from(0, adopted.tail)
+                self.leader.peers[peer].start_streaming_from(0, adopted.tail)
             else:
                 probes += self.leader.on_follower_connected(peer, now)
         return [BeginEpoch(adopted), *probes]
@@ -201,7 +203,7 @@ class PrimaryStateMachine:
         if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader:
-            return self._expand_leader_effects(self.leader.on_follower_connected(peer_id, now), now)
+            return self._process_leader_effects(self.leader.on_follower_connected(peer_id, now), now)
         found = [one for one in self.members.all_members if follower_peer_id(one) == peer_id]
         return [effect for one in found for effect in self.takeover.on_member_connected(one)]
 
@@ -218,7 +220,7 @@ class PrimaryStateMachine:
         )
         if self.leader is None or not is_leading:
             raise NotPrimary(self.name, self.epoch)
-        return self._expand_leader_effects(self.leader.add_replica(replica, committed, now), now)
+        return self._process_leader_effects(self.leader.add_replica(replica, committed, now), now)
 
     def on_reply(self, peer_id: str, reply: m.FollowerReply, now: float) -> list[Effect]:
         """Handle a peer's reply to a promise or an append. The primary stops if the database was deleted."""
@@ -230,9 +232,9 @@ class PrimaryStateMachine:
             if isinstance(reply, (m.LogMismatch, m.StaleEpoch)) and (
                 lost := self._find_conflicting_commit(self.leader, peer_id, reply, now)
             ):
-                self.leader.isolate_follower(peer_id, lost, now)
+                self.leader.stop_replicating_to_follower(peer_id, lost, now)
                 return []
-            return self._expand_leader_effects(self.leader.on_reply(peer_id, reply, now), now)
+            return self._process_leader_effects(self.leader.on_reply(peer_id, reply, now), now)
         found = [one for one in self.members.all_members if follower_peer_id(one) == peer_id]
         for member in found:
             adopted = self.takeover.on_reply(member, reply, now)
@@ -249,13 +251,13 @@ class PrimaryStateMachine:
         """
         if self.leader is None or self.phase is PrimaryPhase.OVER:
             return []
-        return self._expand_leader_effects(self.leader.on_fetch_reply(peer_id, reply, chunks, now), now)
+        return self._process_leader_effects(self.leader.on_fetch_reply(peer_id, reply, chunks, now), now)
 
     def on_chunks_unavailable(self, peer_id: str, first: int, now: float) -> list[Effect]:
         """Handle an append that could not be sent, because the primary no longer has the data of log chunk `first`."""
         if self.leader is None or self.phase is PrimaryPhase.OVER:
             return []
-        return self._expand_leader_effects(self.leader.on_chunks_unavailable(peer_id, first, now), now)
+        return self._process_leader_effects(self.leader.on_chunks_unavailable(peer_id, first, now), now)
 
     def replicate(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
         """Append newly written log chunks, which must be in log order, and send them to the followers and replicas."""
@@ -264,11 +266,11 @@ class PrimaryStateMachine:
         for chunk in chunks:
             if chunk.is_last_in_entry:
                 self.log_history.record_entry(chunk.position)
-        if isinstance(self.leader, OnDemandLeader):
-            self.leader.expect_followers_to_connect(now)
-        return self._expand_leader_effects(self.leader.propose(chunks, now), now)
+        if isinstance(self.leader, OnDemandHeartbeatLeader):
+            self.leader.start_follower_connect_timeouts(now)
+        return self._process_leader_effects(self.leader.propose(chunks, now), now)
 
-    def on_query_finished(self, waiting: HeldResponse, now: float) -> Sequence[Effect]:
+    def on_query_finished(self, waiting: ResponseAwaitingCommit, now: float) -> Sequence[Effect]:
         """Hold the response of a finished query until the log entries that the query may have seen are committed.
 
         See `QueryGate.on_query_finished`.
@@ -300,7 +302,7 @@ class PrimaryStateMachine:
         effects = list(self.leader.change_members(following, now))
         for peer in sorted((set(self.leader.peers) - known) & self._connected_peer_ids):
             effects += self.leader.on_follower_connected(peer, now)
-        return self._expand_leader_effects(effects, now)
+        return self._process_leader_effects(effects, now)
 
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats and retries, and time out held responses.
@@ -310,10 +312,10 @@ class PrimaryStateMachine:
         if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader is None:
-            adopted = self.takeover.adopt_log_if_wait_over(now)
+            adopted = self.takeover.adopt_log_if_member_wait_over(now)
             return self.become_leader(adopted, now) if adopted else list(self.takeover.tick(now))
         return [
-            *self._expand_leader_effects(self.leader.tick(now), now),
+            *self._process_leader_effects(self.leader.tick(now), now),
             *(self.query_gate.tick(now) if self.query_gate else ()),
         ]
 
@@ -348,7 +350,12 @@ class PrimaryStateMachine:
         operator gave up with `raylite recover` do not count.
         """
         peer, commit_position = leader.peers.get(peer_id), reply.committed
-        if peer is None or peer.member is None or commit_position is None or self.log_history is None:
+        if (
+            peer is None
+            or peer.follower_member is None
+            or commit_position is None
+            or self.log_history is None
+        ):
             return None
         # A lost history may have the higher epoch. Then only the lease rules out a newer primary.
         is_newest = (
@@ -367,13 +374,13 @@ class PrimaryStateMachine:
         )
 
     def _make_leader(self, adopted: take.AdoptedLog, now: float) -> lead.Leader:
-        kind = OnDemandLeader if self.has_on_demand_heartbeats else lead.Leader
+        kind = OnDemandHeartbeatLeader if self.has_on_demand_heartbeats else lead.Leader
         return kind(self.database_id, adopted, now, self._flow_limits)
 
     def _make_query_gate(self, leader: lead.Leader, history: LogHistory) -> QueryGate:
         return QueryGate(self.name, leader, history)
 
-    def _expand_leader_effects(self, effects: Sequence[lead.Effect], now: float) -> list[Effect]:
+    def _process_leader_effects(self, effects: Sequence[lead.Effect], now: float) -> list[Effect]:
         """Advance this primary's phase according to the leader's effects, and return the effects for the caller.
 
         They include the query responses that a commit releases, or that fencing turns into errors.
@@ -392,7 +399,7 @@ class PrimaryStateMachine:
             elif isinstance(effect, lead.Committed) and self.query_gate:
                 carried += self.query_gate.on_committed(effect.position, now)
         if self.query_gate and self.query_gate.responses_awaiting_lease:
-            carried += self.query_gate.release_responses_if_leased(now)
+            carried += self.query_gate.release_reads_if_lease_valid(now)
             if self.query_gate.responses_awaiting_lease:
                 carried += self.renew_lease_if_due(now)
         return carried

@@ -20,7 +20,7 @@ class PeerState(enum.Enum):
 
     DISCONNECTED: There is no connection.
     PROBING: The leader has asked where the peer's log ends.
-    STREAMING: The peer receives chunks from the window, starting at `PeerProgress.next_ordinal`.
+    STREAMING: The peer receives chunks from the window, starting at `PeerProgress.next_chunk_ordinal`.
     CATCHING_UP: The peer receives chunks that are read from another follower.
     """
 
@@ -41,34 +41,34 @@ def follower_peer_id(member: Member) -> str:
 class PeerProgress:
     """The replication progress of one follower or replica.
 
-    Replies to messages sent before the latest probe update only `acked_ordinal` and the lease.
+    Replies to messages sent before the latest probe update only `acked_chunk_ordinal` and the lease.
 
     Attributes:
-        member: The follower, or None for a replica.
-        next_ordinal: The ordinal of the next chunk to send.
+        follower_member: The follower, or None for a replica.
+        next_chunk_ordinal: The ordinal of the next chunk to send.
         position_before_next_chunk: The position before that chunk.
-        acked_ordinal: The peer holds all chunks below this ordinal. A follower has also fsynced them.
-        min_current_message_number: The message number of the latest probe, or of the latest forwarded chunks.
+        acked_chunk_ordinal: The peer holds all chunks below this ordinal. A follower has also fsynced them.
+        min_non_stale_message_number: The message number of the latest probe, or of the latest forwarded chunks.
         has_no_log: The peer does not know the database, or has discarded its log.
         has_low_disk_space: The peer reports low disk space.
         is_disk_full: The peer rejected a message for lack of space. It gets no chunks until it reports free space.
         clock_offset_us: The offset from the leader's monotonic clock to the peer's wall clock.
-        acked_position_before_window: A position before the window that the peer acknowledged on this connection.
-        window_start_at_fetch: The start of the window when the latest catch-up read was requested. The source's log
-            matches the leader's up to there, even if the window has moved since.
+        acked_position_while_lagging: A position before the window that the peer acknowledged on this connection.
+        chunk_window_start_at_last_fetch: The start of the window when the latest catch-up read was requested. The
+            source's log matches the leader's up to there, even if the window has moved since.
         sent_commit_position: The commit position in the latest append from the window.
         conflicting_commit_position: The follower's commit position, if the leader's log lacks that entry. Such a
             follower is only probed.
     """
 
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
-        self.id, self.member = peer_id, member
+        self.id, self.follower_member = peer_id, member
         self.position_before_next_chunk = position
         self.state = PeerState.DISCONNECTED
-        self.next_ordinal = 0
-        self.acked_ordinal = -1
+        self.next_chunk_ordinal = 0
+        self.acked_chunk_ordinal = -1
         self.clock_offset_us: int | None = None
-        self.min_current_message_number = 0
+        self.min_non_stale_message_number = 0
         self.last_reply_at = now
         self.lease_started_at = float("-inf")
         self.catch_up_position: Bookmark | None = None
@@ -76,10 +76,10 @@ class PeerProgress:
         self._last_sent_at = float("-inf")
         self._inflight_messages: deque[tuple[int, int, float]] = deque()
         self._inflight_bytes = 0
-        self._has_fetch_failed = False
+        self._has_catch_up_fetch_failed = False
         self.has_no_log = self.has_low_disk_space = self.is_disk_full = False
-        self.acked_position_before_window: Bookmark | None = None
-        self.window_start_at_fetch = position
+        self.acked_position_while_lagging: Bookmark | None = None
+        self.chunk_window_start_at_last_fetch = position
         self.sent_commit_position: Bookmark | None = None
         self.conflicting_commit_position: Bookmark | None = None
 
@@ -96,12 +96,12 @@ class PeerProgress:
             and not self.is_disk_full
         )
 
-    def was_sent_since_probe(self, number: int) -> bool:
+    def was_message_sent_since_probe(self, number: int) -> bool:
         """Return whether message `number` was sent at or after the latest probe of the peer's log.
 
         Older replies are stale.
         """
-        return self.is_connected and number >= self.min_current_message_number
+        return self.is_connected and number >= self.min_non_stale_message_number
 
     def silent_seconds(self, now: float) -> float:
         """Return for how many seconds the peer has not replied."""
@@ -132,14 +132,16 @@ class PeerProgress:
 
     def should_retry_fetch(self) -> bool:
         """Return whether to retry a failed read, from another follower, of the chunks that this lagging peer lacks."""
-        return self.state is PeerState.CATCHING_UP and self._has_fetch_failed and not self.is_disk_full
+        return (
+            self.state is PeerState.CATCHING_UP and self._has_catch_up_fetch_failed and not self.is_disk_full
+        )
 
     def disconnect(self) -> None:
         """Mark the peer as disconnected, and forget its messages in flight.
 
-        `acked_position_before_window` is also cleared, because a restarted peer drops an incomplete entry.
+        `acked_position_while_lagging` is also cleared, because a restarted peer drops an incomplete entry.
         """
-        self.acked_position_before_window = None
+        self.acked_position_while_lagging = None
         self._reset(PeerState.DISCONNECTED)
 
     def start_probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
@@ -148,12 +150,12 @@ class PeerProgress:
         Message `number` asks whether the peer holds the log up to `position`, which is at chunk ordinal `end`.
         """
         self._reset(PeerState.PROBING)
-        self.next_ordinal, self.position_before_next_chunk = end, position
-        self.min_current_message_number, self._last_sent_at = number, now
+        self.next_chunk_ordinal, self.position_before_next_chunk = end, position
+        self.min_non_stale_message_number, self._last_sent_at = number, now
 
-    def stream_from(self, ordinal: int, position: Bookmark) -> None:
+    def start_streaming_from(self, ordinal: int, position: Bookmark) -> None:
         """Start streaming chunks to the peer from chunk number `ordinal`. The peer holds the log up to `position`."""
-        self.state, self.next_ordinal, self.position_before_next_chunk = (
+        self.state, self.next_chunk_ordinal, self.position_before_next_chunk = (
             PeerState.STREAMING,
             ordinal,
             position,
@@ -168,14 +170,14 @@ class PeerProgress:
     def stop_replication_for_conflict(self, committed: Bookmark) -> None:
         """Stop sending entries to a follower that has committed another history, and stop reading from it."""
         self._reset(PeerState.PROBING if self.is_connected else PeerState.DISCONNECTED)
-        self.conflicting_commit_position, self.acked_ordinal = committed, -1
+        self.conflicting_commit_position, self.acked_chunk_ordinal = committed, -1
 
     def record_failed_fetch(self) -> None:
         """Record that reading this peer's missing chunks from another follower failed.
 
         The next tick retries the read.
         """
-        self._has_fetch_failed = True
+        self._has_catch_up_fetch_failed = True
 
     def record_send(self, number: int, size: int, now: float) -> None:
         """Record that a message with `size` bytes of chunks was sent."""
@@ -185,25 +187,25 @@ class PeerProgress:
 
     def record_forwarded_chunks(self, number: int, position: Bookmark, now: float) -> None:
         """Record that chunks read from another follower were sent to this peer, up to `position`."""
-        self.last_forwarded_position, self.min_current_message_number, self._last_sent_at = (
+        self.last_forwarded_position, self.min_non_stale_message_number, self._last_sent_at = (
             position,
             number,
             now,
         )
 
     def record_ack(
-        self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
+        self, number: int, now: float, *, lease_granted: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
         """Record the reply to message `number`. Connections are ordered, so it covers all earlier messages.
 
-        See `Appended` for `leased`, `has_space` and `wall_us`.
+        See `Appended` for `lease_granted`, `has_space` and `wall_us`.
         """
         self.last_reply_at, self.has_no_log = now, False
         self.has_low_disk_space, self.is_disk_full = not has_space, self.is_disk_full and not has_space
         while self._inflight_messages and self._inflight_messages[0][0] <= number:
             answered, size, sent_at = self._inflight_messages.popleft()
             self._inflight_bytes -= size
-            if answered == number and leased:
+            if answered == number and lease_granted:
                 self.lease_started_at = max(self.lease_started_at, sent_at)
             if answered == number and wall_us and now - sent_at < FOLLOWER_CLOCK_SKEW_SECONDS / 2:
                 self.clock_offset_us = wall_us - int(sent_at * 1e6)
@@ -221,5 +223,5 @@ class PeerProgress:
         self.state = state
         self._inflight_messages.clear()
         self._inflight_bytes = 0
-        self._has_fetch_failed = False
+        self._has_catch_up_fetch_failed = False
         self.catch_up_position = self.last_forwarded_position = None

@@ -50,11 +50,11 @@ class Voters:
 
     # Acknowledgements
 
-    def acked_ordinal(self, member: Member) -> int:
+    def acked_chunk_ordinal(self, member: Member) -> int:
         """Return this follower's match index: it has acknowledged every log chunk whose ordinal is lower."""
-        return self._followers[member].acked_ordinal
+        return self._followers[member].acked_chunk_ordinal
 
-    def leased_until(self) -> float:
+    def lease_expires_at(self) -> float:
         """Return the lease's expiry time. Until then a quorum rejects any new primary, whatever its settings."""
         return (
             agreed(self._quorum_sets(), self._lease_started_at)
@@ -62,9 +62,9 @@ class Voters:
             - limits.LEASE_CLOCK_DRIFT_SECONDS
         )
 
-    def followers_acked_through(self, ordinal: int) -> list[Member]:
+    def followers_that_acked_chunks(self, ordinal: int) -> list[Member]:
         """Return the followers that have acknowledged every chunk below `ordinal`."""
-        return [member for member, peer in self._followers.items() if peer.acked_ordinal >= ordinal]
+        return [member for member, peer in self._followers.items() if peer.acked_chunk_ordinal >= ordinal]
 
     def _lease_started_at(self, member: Member) -> float:
         return self._followers[member].lease_started_at
@@ -125,41 +125,41 @@ class CommitIndex:
     counted, and the window starts with the first of them.
 
     Attributes:
-        committed_ordinal: All chunks below this ordinal are committed.
+        committed_chunk_ordinal: All chunks below this ordinal are committed.
         position: The end of the newest committed entry. It never decreases. Until the first commit of this epoch, it is
             the position learned during takeover.
-        quorum_acked_ordinal: A quorum has stored all chunks below this ordinal, which may be inside an entry.
-        advanced_at: When `quorum_acked_ordinal` last advanced.
+        quorum_acked_chunk_ordinal: A quorum has stored all chunks below this ordinal, which may be inside an entry.
+        last_advanced_at: When `quorum_acked_chunk_ordinal` last advanced.
     """
 
     def __init__(self, window: ChunkWindow, voters: Voters, position: Bookmark, now: float) -> None:
         self._chunk_window, self._voters = window, voters
-        self.position, self.committed_ordinal = position, 0
-        self.advanced_at = now
-        self.quorum_acked_ordinal = 0
+        self.position, self.committed_chunk_ordinal = position, 0
+        self.last_advanced_at = now
+        self.quorum_acked_chunk_ordinal = 0
 
     def advance(self, now: float) -> bool:
         """Recompute the commit position from the followers' acknowledgements. Return whether it advanced."""
         former, ordinal = (
-            self.quorum_acked_ordinal,
-            int(agreed(self._voters.members, self._voters.acked_ordinal)),
+            self.quorum_acked_chunk_ordinal,
+            int(agreed(self._voters.members, self._voters.acked_chunk_ordinal)),
         )
         if ordinal <= former:
             return False
-        self.quorum_acked_ordinal, self.advanced_at = ordinal, now
+        self.quorum_acked_chunk_ordinal, self.last_advanced_at = ordinal, now
         while not (chunk := self._chunk_window.chunk_at(ordinal - 1)).is_last_in_entry:
             ordinal -= 1
             if ordinal == former:  # an earlier call has handled every entry that ends by here
                 return False
-        self.position, self.committed_ordinal = chunk.position, ordinal
+        self.position, self.committed_chunk_ordinal = chunk.position, ordinal
         return True
 
     @property
     def has_committed_in_epoch(self) -> bool:
         """Whether an entry of the leader's own epoch is committed."""
-        return self.committed_ordinal > 0
+        return self.committed_chunk_ordinal > 0
 
     @property
     def uncommitted_chunk_count(self) -> int:
         """The number of chunks that are not yet committed."""
-        return self._chunk_window.end_ordinal - self.committed_ordinal
+        return self._chunk_window.end_ordinal - self.committed_chunk_ordinal

@@ -57,15 +57,15 @@ class ReplicaLog:
     same log, is committed. Entries are compared by digest.
 
     Attributes:
-        published_position: The newest entry that is visible to readers. It is committed, and only `roll_back` lowers
-            it.
-        unpublished_chunks: The consecutive chunks that are written after `published_position`.
+        reader_visible_position: The newest entry that is visible to readers. It is committed, and only `roll_back`
+            lowers it.
+        unpublished_chunks: The consecutive chunks that are written after `reader_visible_position`.
     """
 
     parse_chunks = staticmethod(parse_chunks_metadata)
 
     def __init__(self, database: str, published: Bookmark, epoch: int = 0) -> None:
-        self.database, self.published_position = database, published
+        self.database, self.reader_visible_position = database, published
         self.epoch = max(epoch, published.epoch)
         self.unpublished_chunks: list[Chunk] = []
         self.log_history = LogHistory(published)
@@ -73,7 +73,9 @@ class ReplicaLog:
     @property
     def last_chunk_position(self) -> Bookmark:
         """The position of the last chunk written."""
-        return self.unpublished_chunks[-1].position if self.unpublished_chunks else self.published_position
+        return (
+            self.unpublished_chunks[-1].position if self.unpublished_chunks else self.reader_visible_position
+        )
 
     def receive(self, message: m.Append) -> list[Effect]:
         """Handle an append and return its effects. A malformed append raises `Corrupt` and changes nothing."""
@@ -84,9 +86,9 @@ class ReplicaLog:
         self.epoch = message.epoch
         if message.epochs:
             self.log_history.merge_epoch_table(message.epochs)
-        start = self._locate_append(message.previous, chunks)
+        start = self._find_where_append_attaches(message.previous, chunks)
         if start is None:
-            return [ReplyToLeader(self._mismatch_reply(message))]
+            return [ReplyToLeader(self._log_mismatch_reply(message))]
         skip, kept = start
         effects = self._append_chunks(kept, chunks[skip:], message.chunks[skip:])
         effects += self._publish_committed_entries(message)
@@ -103,33 +105,39 @@ class ReplicaLog:
         return [
             Rebuild(
                 f"the primary of epoch {message.epoch} does not have this replica's "
-                f"last log entry, {self.published_position}"
+                f"last log entry, {self.reader_visible_position}"
             )
         ]
 
     def roll_back(self, published: Bookmark) -> None:
         """Reset the log to end at the position `published`, because the later chunks could not be written to disk."""
         self.unpublished_chunks.clear()
-        self.published_position = published
+        self.reader_visible_position = published
 
-    def _mismatch_reply(self, message: m.Append) -> m.LogMismatch:
+    def _log_mismatch_reply(self, message: m.Append) -> m.LogMismatch:
         return m.LogMismatch(
-            self.database, message.number, message.epoch, self.last_chunk_position, self.published_position
+            self.database,
+            message.number,
+            message.epoch,
+            self.last_chunk_position,
+            self.reader_visible_position,
         )
 
-    def _locate_append(self, previous: Bookmark, chunks: Sequence[Chunk]) -> tuple[int, int] | None:
+    def _find_where_append_attaches(
+        self, previous: Bookmark, chunks: Sequence[Chunk]
+    ) -> tuple[int, int] | None:
         """Find where an append's chunks attach to this log. Return None if they do not connect to it.
 
         The result is the number of `chunks` that are already published, and the number of unpublished chunks that
         precede the remaining ones.
         """
-        if previous.digest == self.published_position.digest:
+        if previous.digest == self.reader_visible_position.digest:
             return 0, 0
         for count, chunk in enumerate(self.unpublished_chunks, 1):
             if chunk.position.digest == previous.digest:
                 return 0, count
         for skip, chunk in enumerate(chunks, 1):
-            if chunk.position.digest == self.published_position.digest:
+            if chunk.position.digest == self.reader_visible_position.digest:
                 return skip, 0
         return None
 
@@ -154,9 +162,9 @@ class ReplicaLog:
         for chunk in self.unpublished_chunks[:count]:
             if chunk.is_last_in_entry:
                 self.log_history.record_entry(chunk.position)
-        self.published_position = self.unpublished_chunks[count - 1].position
+        self.reader_visible_position = self.unpublished_chunks[count - 1].position
         del self.unpublished_chunks[:count]
-        return [Publish(self.published_position, message.commit_time_us)]
+        return [Publish(self.reader_visible_position, message.commit_time_us)]
 
     def _count_committed_chunks(self, committed: Bookmark) -> int:
         """Return the number of unpublished chunks up to the entry `committed`, or 0 if that entry is not among them."""

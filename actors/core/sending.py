@@ -12,38 +12,39 @@ from raylite.policies.bookmark import Bookmark
 
 
 class SendAppend(msgspec.Struct, frozen=True):
-    """An effect: send a peer an `Append` with the leader's log chunks numbered `first_ordinal` to `end_ordinal - 1`.
+    """An effect: send a peer an `Append` with the leader's log chunks numbered `first_chunk_ordinal` to `end_ordinal -
+    1`.
 
     An empty range makes it a heartbeat.
     """
 
-    peer: str
+    peer_id: str
     message_number: int
     previous_position: Bookmark
-    first_ordinal: int
-    end_ordinal: int
+    first_chunk_ordinal: int
+    end_chunk_ordinal: int
     end_position: Bookmark
     commit_position: Bookmark
 
 
-class FlowLimits(msgspec.Struct, frozen=True):
+class ReplicationFlowLimits(msgspec.Struct, frozen=True):
     """A leader's limits on memory and flow control.
 
     Attributes:
-        window_bytes: Size of the leader's in-memory window of recent chunks.
+        chunk_window_bytes: Size of the leader's in-memory window of recent chunks.
         max_append_bytes: Size of one append.
         max_inflight_bytes: Unacknowledged data per peer.
-        replica_send_ahead_threshold_chunks: If more chunks than this are uncommitted, replicas receive them before the
+        max_chunks_withheld_from_replicas: If more chunks than this are uncommitted, replicas receive them before the
             commit.
     """
 
-    window_bytes: int = limits.IN_MEMORY_LOG_BYTES
+    chunk_window_bytes: int = limits.IN_MEMORY_LOG_BYTES
     max_append_bytes: int = limits.MAX_APPEND_MESSAGE_BYTES
     max_inflight_bytes: int = limits.PEER_INFLIGHT_BYTES
-    replica_send_ahead_threshold_chunks: int = limits.REPLICA_EARLY_SEND_THRESHOLD_CHUNKS
+    max_chunks_withheld_from_replicas: int = limits.REPLICA_EARLY_SEND_THRESHOLD_CHUNKS
 
 
-DEFAULT_FLOW_LIMITS = FlowLimits()
+DEFAULT_FLOW_LIMITS = ReplicationFlowLimits()
 
 
 class AppendSender:
@@ -52,7 +53,7 @@ class AppendSender:
     `last_message_number` is the latest message number, shared by all peers.
     """
 
-    def __init__(self, window: ChunkWindow, commit_index: CommitIndex, bounds: FlowLimits) -> None:
+    def __init__(self, window: ChunkWindow, commit_index: CommitIndex, bounds: ReplicationFlowLimits) -> None:
         self._chunk_window, self._commit_index, self._flow_limits = window, commit_index, bounds
         self.last_message_number = 0
 
@@ -64,13 +65,13 @@ class AppendSender:
         """
         appends: list[SendAppend] = []
         ahead = (
-            peer.member is not None
+            peer.follower_member is not None
             or self._commit_index.uncommitted_chunk_count
-            > self._flow_limits.replica_send_ahead_threshold_chunks
+            > self._flow_limits.max_chunks_withheld_from_replicas
         )
-        limit = self._chunk_window.end_ordinal if ahead else self._commit_index.committed_ordinal
-        while peer.next_ordinal < limit and peer.can_send(self._flow_limits.max_inflight_bytes):
-            first, previous = peer.next_ordinal, peer.position_before_next_chunk
+        limit = self._chunk_window.end_ordinal if ahead else self._commit_index.committed_chunk_ordinal
+        while peer.next_chunk_ordinal < limit and peer.can_send(self._flow_limits.max_inflight_bytes):
+            first, previous = peer.next_chunk_ordinal, peer.position_before_next_chunk
             end, last = first + 1, self._chunk_window.chunk_at(first)
             size = last.size_bytes
             while (
@@ -81,7 +82,7 @@ class AppendSender:
                 end, size, last = end + 1, size + following.size_bytes, following
             self.last_message_number += 1
             peer.record_send(self.last_message_number, size, now)
-            peer.next_ordinal, peer.position_before_next_chunk = end, last.position
+            peer.next_chunk_ordinal, peer.position_before_next_chunk = end, last.position
             commit_position = peer.sent_commit_position = self._commit_position_for(peer, end)
             appends.append(
                 SendAppend(
@@ -90,7 +91,7 @@ class AppendSender:
             )
         return appends
 
-    def send_pending_or_heartbeat(self, peer: PeerProgress, now: float) -> list[SendAppend]:
+    def send_chunks_or_heartbeat(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         """Return the pending appends or else a heartbeat, so that the peer learns the commit position immediately."""
         return self.send_pending_chunks(peer, now) or [self.send_heartbeat(peer, now)]
 
@@ -101,13 +102,13 @@ class AppendSender:
         position = (
             peer.position_before_next_chunk if peer.catch_up_position is None else peer.catch_up_position
         )
-        commit_position = peer.sent_commit_position = self._commit_position_for(peer, peer.next_ordinal)
+        commit_position = peer.sent_commit_position = self._commit_position_for(peer, peer.next_chunk_ordinal)
         return SendAppend(
             peer.id,
             self.last_message_number,
             position,
-            peer.next_ordinal,
-            peer.next_ordinal,
+            peer.next_chunk_ordinal,
+            peer.next_chunk_ordinal,
             position,
             commit_position,
         )
@@ -123,6 +124,6 @@ class AppendSender:
 
         For a replica, it is capped at the last complete entry up to `end`.
         """
-        if peer.member is not None or end >= self._commit_index.committed_ordinal:
+        if peer.follower_member is not None or end >= self._commit_index.committed_chunk_ordinal:
             return self._commit_index.position
         return self._chunk_window.position_before(self._chunk_window.round_down_to_entry_end(end))

@@ -65,11 +65,13 @@ class Takeover:
 
     A restarted follower may have been restored from a disk snapshot, and then lacks entries that it acknowledged. If
     such followers and the absent members could have formed a quorum, the takeover waits for the absent members. When
-    that wait ends, it adopts only a log that reaches the `required_position` entry, and in a much higher epoch.
+    that wait ends, it adopts only a log that reaches the `min_adoptable_log_position` entry, and in a much higher
+    epoch.
 
     Attributes:
         awaited_members: The absent members that the takeover waits for. Empty if the promises suffice.
-        awaits_required_position: Set by a caller that will call `set_required_position` once members are awaited.
+        awaits_min_adoptable_position: Set by a caller that will call `set_min_adoptable_position` once members are
+            awaited.
         conflicting_followers: The followers that have committed a different history from the best log.
     """
 
@@ -95,18 +97,18 @@ class Takeover:
         self.adopted_log: AdoptedLog | None = None
         self._highest_seen_epoch = 0
         self._last_message_number = 0
-        self._jitter_fraction = jitter
+        self._retry_jitter_fraction = jitter
         # A follower defers its answer until the old lease expires, so asking again sooner is useless.
-        self._request_interval_seconds = 2 * lease_seconds
+        self._promise_resend_seconds = 2 * lease_seconds
         self._is_first_rejection = True
         self._next_attempt_at = 0.0
-        self._next_request_at = 0.0
+        self._next_promise_request_at = 0.0
         self.awaited_members: tuple[Member, ...] = ()
         self.conflicting_followers: tuple[Member, ...] = ()
-        self.awaits_required_position = False
-        self.required_position: Bookmark | None = None
+        self.awaits_min_adoptable_position = False
+        self.min_adoptable_log_position: Bookmark | None = None
         self._members_without_log: set[Member] = set()
-        self._members_ever_promised: set[Member] = set()
+        self._members_promised_in_any_attempt: set[Member] = set()
         self._latest_follower_restart_at = -math.inf
         self._member_wait_deadline: float | None = None
         self._absent_member_wait_stage = _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
@@ -114,16 +116,16 @@ class Takeover:
     @property
     def is_blocked_on_absent_members(self) -> bool:
         """Whether the takeover must keep waiting for absent members, because no reported log reaches
-        `required_position`.
+        `min_adoptable_log_position`.
         """
         if (
             self._absent_member_wait_stage is _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
             or not self.awaited_members
-            or self.required_position is None
+            or self.min_adoptable_log_position is None
         ):
             return False
         return all(
-            _position_sort_key(one.tail) < _position_sort_key(self.required_position)
+            _position_sort_key(one.tail) < _position_sort_key(self.min_adoptable_log_position)
             for one in self.promises.values()
         )
 
@@ -131,14 +133,14 @@ class Takeover:
         """Propose only epochs above `epoch`, which is known to be used, so that the first attempt is not rejected."""
         self._highest_seen_epoch = max(self._highest_seen_epoch, epoch)
 
-    def set_required_position(self, committed: Bookmark | None) -> None:
+    def set_min_adoptable_position(self, committed: Bookmark | None) -> None:
         """Set the position that a log must reach to be adopted while some members have not replied.
 
         None sets no such condition.
         """
-        self.required_position, self.awaits_required_position = committed, False
+        self.min_adoptable_log_position, self.awaits_min_adoptable_position = committed, False
 
-    def adopt_log_if_wait_over(self, now: float) -> AdoptedLog | None:
+    def adopt_log_if_member_wait_over(self, now: float) -> AdoptedLog | None:
         """Choose and return the newest follower log to continue, if the wait for members that have not replied is over.
 
         Call this before each `tick`.
@@ -151,9 +153,9 @@ class Takeover:
             return []
         if self.epoch <= self._highest_seen_epoch and now >= self._next_attempt_at:
             self._start_attempt(now)
-        if self.epoch <= self._highest_seen_epoch or now < self._next_request_at:
+        if self.epoch <= self._highest_seen_epoch or now < self._next_promise_request_at:
             return []
-        self._next_request_at = now + self._request_interval_seconds
+        self._next_promise_request_at = now + self._promise_resend_seconds
         return [
             self._request_promise(member)
             for member in self.members.all_members
@@ -167,7 +169,7 @@ class Takeover:
         """
         if self.adopted_log is None and members != self.members:
             self.members = members
-            self._next_request_at = 0.0
+            self._next_promise_request_at = 0.0
 
     def on_member_connected(self, member: Member) -> list[SendPromiseRequest]:
         """Resend the promise request to a member that has just connected, as an old connection may have lost it."""
@@ -180,10 +182,10 @@ class Takeover:
         if self.adopted_log is not None:
             return None
         if isinstance(reply, m.Promised):
-            self._members_ever_promised.add(member)
+            self._members_promised_in_any_attempt.add(member)
         match reply:
             case m.StaleEpoch():
-                self._on_rejected(reply.epoch, now)
+                self._on_promise_rejected(reply.epoch, now)
             case m.Promised() if reply.epoch == self.epoch:
                 self.promises[member] = reply
                 if reply.wall_clock_us:
@@ -195,7 +197,7 @@ class Takeover:
                 return self._try_adopt_log(now)
             case m.NoSuchLog():
                 self._members_without_log.add(member)
-                return self.adopt_log_if_wait_over(now)
+                return self.adopt_log_if_member_wait_over(now)
             case _:
                 pass
         return None
@@ -204,7 +206,7 @@ class Takeover:
         self.epoch = self._highest_seen_epoch + 1
         self.promises, self._clock_offsets_us = {}, {}
         self.awaited_members, self._member_wait_deadline = (), None
-        self._next_request_at = now
+        self._next_promise_request_at = now
 
     def _request_promise(self, member: Member) -> SendPromiseRequest:
         self._last_message_number += 1
@@ -213,11 +215,11 @@ class Takeover:
         )
         return SendPromiseRequest(member, message)
 
-    def _on_rejected(self, promised: int, now: float) -> None:
+    def _on_promise_rejected(self, promised: int, now: float) -> None:
         if promised > self._highest_seen_epoch:
             self._highest_seen_epoch = promised
             self._next_attempt_at = (
-                now if self._is_first_rejection else now + RETRY_DELAY_SECONDS * self._jitter_fraction
+                now if self._is_first_rejection else now + RETRY_DELAY_SECONDS * self._retry_jitter_fraction
             )
             self._is_first_rejection = False
 
@@ -225,16 +227,16 @@ class Takeover:
         source, best = max(
             self.promises.items(),
             key=lambda item: (
-                len(self._followers_compatible_with(item[1])),
+                len(self._followers_compatible_with_log(item[1])),
                 _position_sort_key(item[1].tail),
             ),
         )
-        supporters = self._followers_compatible_with(best)
+        supporters = self._followers_compatible_with_log(best)
         self.conflicting_followers = tuple(member for member in self.promises if member not in supporters)
         if best.members != self.members:
             newest = best.members
             if any(member not in self.members.all_members for member in newest.all_members):
-                self._next_request_at = 0.0
+                self._next_promise_request_at = 0.0
             self.members = newest
         committed = max((self.promises[member].committed for member in supporters), key=_position_sort_key)
         has_committed_entries = best.tail.sequence >= committed.sequence
@@ -254,7 +256,7 @@ class Takeover:
         )
         return self.adopted_log
 
-    def _followers_compatible_with(self, candidate: m.Promised) -> list[Member]:
+    def _followers_compatible_with_log(self, candidate: m.Promised) -> list[Member]:
         """Return the followers that could continue this log without dropping a committed entry that they hold.
 
         Normally that is all of them for the newest log. After data loss there are two committed histories, and epochs
@@ -288,7 +290,7 @@ class Takeover:
                         now + limits.MIN_FOLLOWER_WAIT_AFTER_RESTART_SECONDS,
                         self._latest_follower_restart_at + limits.RESTART_WAIT_SECONDS,
                     )
-                if now >= self._member_wait_deadline and not self.awaits_required_position:
+                if now >= self._member_wait_deadline and not self.awaits_min_adoptable_position:
                     # Ask again: the evidence may come from a primary that took over after these promises.
                     self._absent_member_wait_stage, self._highest_seen_epoch = (
                         _AbsentMemberWaitStage.WAITING_FOR_REQUIRED_ENTRY,
@@ -301,14 +303,15 @@ class Takeover:
                     least, most = limits.MIN_TAKEOVER_EPOCH_JUMP, limits.MAX_TAKEOVER_EPOCH_JUMP
                     self._absent_member_wait_stage, self._highest_seen_epoch = (
                         _AbsentMemberWaitStage.FINISHED,
-                        self.epoch + least + int((most - least) * self._jitter_fraction),
+                        self.epoch + least + int((most - least) * self._retry_jitter_fraction),
                     )
             case _AbsentMemberWaitStage.FINISHED:
                 if self._member_wait_deadline is None:
                     self._member_wait_deadline = now + limits.RESTART_WAIT_SECONDS
                 # A member that promised in an earlier attempt is only slower, and may hold the longest log.
-                is_over = now >= self._member_wait_deadline or self._members_ever_promised.isdisjoint(
-                    self.awaited_members
+                is_over = (
+                    now >= self._member_wait_deadline
+                    or self._members_promised_in_any_attempt.isdisjoint(self.awaited_members)
                 )
                 return is_over and not self.is_blocked_on_absent_members
         return False

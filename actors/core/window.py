@@ -68,9 +68,9 @@ class ChunkWindow:
             count = next((i for i, chunk in enumerate(self._chunks, 1) if chunk.is_last_in_entry), None)
             if count is None or self.first_ordinal + count > keep:
                 return
-            self._evict(count)
+            self._evict_oldest_chunks(count)
 
-    def _evict(self, count: int) -> None:
+    def _evict_oldest_chunks(self, count: int) -> None:
         for _ in range(count):
             del self._ordinals_by_digest[self.start_position.digest]
             chunk = self._chunks.popleft()

@@ -25,12 +25,12 @@ from raylite.policies.errors import Corrupt, StorageFull
 from raylite.policies.quorum import Members
 from raylite.policies.versions import check_stored_version
 
-FILE_NAME = "checkpoint"
+CHECKPOINT_FILE_NAME = "checkpoint"
 _TEMPORARY_FILE_NAME = "checkpoint.new"
 _MAGIC = b"RLJC"
 _VERSION = 1
 _FILE_HEADER_STRUCT = struct.Struct(">4sB3xI")
-_EXTRA_RESERVED_BYTES = 64 << 10
+_PREALLOCATION_MARGIN_BYTES = 64 << 10
 """The space that is reserved for the next checkpoint, in addition to twice the size of the current one."""
 
 
@@ -40,9 +40,9 @@ class ReplayStartRecord(enum.IntEnum):
     It is the first remaining record, the record of the follower's join, or the record that ends at the log's base.
     """
 
-    FIRST_RECORD = 0
-    JOIN_RECORD = 1
-    BASE_RECORD = 2
+    OLDEST_REMAINING_RECORD = 0
+    FOLLOWER_JOINED_RECORD = 1
+    LOG_BASE_RECORD = 2
 
 
 class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -57,7 +57,7 @@ class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
     base_position: Bookmark
     members: Members | None
     epoch_table: tuple[tuple[int, int], ...]
-    base_time_us: int
+    log_base_unix_time_us: int
     replay_start_record: ReplayStartRecord
     is_discarded_as_corrupt: bool
     is_database_deleted: bool
@@ -69,7 +69,7 @@ class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
         Such a log starts at the beginning.
         """
         return (
-            LogBase(self.base_position, self.members, self.epoch_table, self.base_time_us)
+            LogBase(self.base_position, self.members, self.epoch_table, self.log_base_unix_time_us)
             if self.members
             else None
         )
@@ -95,14 +95,14 @@ def make_checkpoint_entry(state: PersistentLogState, first: int) -> CheckpointEn
 
     No chunk of the log may be in an older segment.
     """
-    stored, awaited = state.stored_log, ReplayStartRecord.FIRST_RECORD
-    if stored.join_record_segment >= first:
-        awaited = ReplayStartRecord.JOIN_RECORD
-    elif stored.base_record_segment >= first and not state.is_discarded_as_corrupt:
-        awaited = ReplayStartRecord.BASE_RECORD
-    start = stored.base_with_metadata
+    stored, awaited = state.stored_log, ReplayStartRecord.OLDEST_REMAINING_RECORD
+    if stored.segment_with_join_record >= first:
+        awaited = ReplayStartRecord.FOLLOWER_JOINED_RECORD
+    elif stored.segment_with_base_record >= first and not state.is_discarded_as_corrupt:
+        awaited = ReplayStartRecord.LOG_BASE_RECORD
+    start = stored.log_base_with_metadata
     position, members = stored.base_position, start.members if start else None
-    epochs, time_us = (start.epoch_table, start.time_us) if start else ((), 0)
+    epochs, time_us = (start.epoch_table, start.entry_unix_time_us) if start else ((), 0)
     return CheckpointEntry(
         state.database, state.incarnation, state.promised_epoch, position, members, epochs, time_us, awaited,
         state.is_discarded_as_corrupt, state.is_database_deleted,
@@ -112,7 +112,16 @@ def make_checkpoint_entry(state: PersistentLogState, first: int) -> CheckpointEn
 def make_tombstone(database: str) -> CheckpointEntry:
     """Return the checkpoint entry of a deleted database, which records only that it stays deleted."""
     return CheckpointEntry(
-        database, "", 0, initial_bookmark(database), None, (), 0, ReplayStartRecord.FIRST_RECORD, False, True
+        database,
+        "",
+        0,
+        initial_bookmark(database),
+        None,
+        (),
+        0,
+        ReplayStartRecord.OLDEST_REMAINING_RECORD,
+        False,
+        True,
     )
 
 
@@ -153,7 +162,7 @@ class CheckpointBuilder:
             entry = make_checkpoint_entry(state, first)
             self._encode_entry(entry)
             if (
-                entry.replay_start_record is not ReplayStartRecord.FIRST_RECORD
+                entry.replay_start_record is not ReplayStartRecord.OLDEST_REMAINING_RECORD
             ):  # the awaited record may be gone by the next checkpoint
                 self.mark_log_changed(state)
         return EncodedCheckpoint(first, [*self._encoded_entries.values()])
@@ -174,15 +183,15 @@ def write(files: FileSystem, directory: Path, checkpoint: Checkpoint | EncodedCh
             files.fdatasync(descriptor)
         finally:
             files.close(descriptor)
-        files.rename(directory / _TEMPORARY_FILE_NAME, directory / FILE_NAME)
+        files.rename(directory / _TEMPORARY_FILE_NAME, directory / CHECKPOINT_FILE_NAME)
     files.sync_directory(directory)
 
 
 def reserve_space(files: FileSystem, directory: Path) -> None:
     """Preallocate the next checkpoint file if possible. On a full disk, only a checkpoint can free space."""
-    size = _EXTRA_RESERVED_BYTES
-    if FILE_NAME in files.list_directory(directory):
-        descriptor = files.open(directory / FILE_NAME)
+    size = _PREALLOCATION_MARGIN_BYTES
+    if CHECKPOINT_FILE_NAME in files.list_directory(directory):
+        descriptor = files.open(directory / CHECKPOINT_FILE_NAME)
         size += 2 * files.size(descriptor)
         files.close(descriptor)
     descriptor = files.open(directory / _TEMPORARY_FILE_NAME, create=True)
@@ -198,9 +207,9 @@ def read(files: FileSystem, directory: Path) -> Checkpoint | None:
 
     Without a checkpoint, the follower behaves as if it had never joined the databases that only the checkpoint listed.
     """
-    if FILE_NAME not in files.list_directory(directory):
+    if CHECKPOINT_FILE_NAME not in files.list_directory(directory):
         return None
-    descriptor = files.open(directory / FILE_NAME)
+    descriptor = files.open(directory / CHECKPOINT_FILE_NAME)
     try:
         return decode(files.pread(descriptor, files.size(descriptor), 0))
     except (OSError, Corrupt):

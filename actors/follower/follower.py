@@ -24,8 +24,8 @@ from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import (
     UnusedDirectoryCleaner,
+    remove_cached_restore_files,
     remove_database_directories,
-    remove_restored_files,
 )
 from raylite.actors.storage.files import FileSystem
 from raylite.actors.storage.mounts import format_network_warning, network_file_system_type
@@ -44,7 +44,7 @@ from raylite.policies.errors import (
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import Settings, primary_or_replica_directory
 
-_FREE_SPACE_ADVICE = "Free space on that disk. The follower then resumes automatically"
+_DISK_FULL_ADVICE_TEXT = "Free space on that disk. The follower then resumes automatically"
 _MEMBERSHIP_CHECK_PAUSE_SECONDS = 0.25
 """The pause between two requests that ask the registry whether this follower still belongs to leaderless databases.
 
@@ -54,7 +54,10 @@ TICK_INTERVAL_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
 class Follower(ActorService):
-    """A follower actor. `_log_store` is None until the journal is open, and `_open_error` holds the error, if any."""
+    """A follower actor.
+
+    `_log_store` is None until the journal is open, and `_journal_open_error` holds the error, if any.
+    """
 
     def __init__(
         self,
@@ -72,8 +75,8 @@ class Follower(ActorService):
         super().__init__(name, region, settings, environment)
         self._journal_directory, self._file_system = self.data_subdirectory(directory), files
         self._log_store: LogStore | None = None
-        self._open_error: Error | None = None
-        self._open_attempted_event = asyncio.Event()
+        self._journal_open_error: Error | None = None
+        self._journal_open_attempted_event = asyncio.Event()
         self._next_cold_storage_check_at, self._cold_storage_check_lock, self._cold_storage_problem = (
             0.0,
             asyncio.Lock(),
@@ -83,10 +86,10 @@ class Follower(ActorService):
 
     async def endpoint(self) -> Endpoint:
         """Return the follower's address, once the journal is open or the first attempt to open it has failed."""
-        await self._open_attempted_event.wait()
+        await self._journal_open_attempted_event.wait()
         return await super().endpoint()
 
-    async def prefetch(self, database_id: str) -> None:
+    async def prefetch_database_file(self, database_id: str) -> None:
         """Download a database file from cold storage, for a primary that is about to move to this node."""
         await prefetch(
             self.settings,
@@ -94,7 +97,7 @@ class Follower(ActorService):
             self.data_subdirectory(primary_or_replica_directory(database_id, "primary")),
         )
 
-    async def observe(self, pid: int) -> progress.EventLoopHealth:
+    async def check_event_loop_health(self, pid: int) -> progress.EventLoopHealth:
         """Return whether the event loop of the process `pid` on this node is stalled, and its CPU time."""
         return await progress.observe_event_loop(pid)
 
@@ -110,14 +113,18 @@ class Follower(ActorService):
         if self.is_fenced:
             raise Unreachable(self.name, "the follower has stopped")
         if self._log_store is None:
-            raise self._open_error or Unreachable(self.name, "the follower has not opened its journal yet")
+            raise self._journal_open_error or Unreachable(
+                self.name, "the follower has not opened its journal yet"
+            )
         if isinstance(payload, m.CheckLogs):
             return self._log_store.find_missing_logs(payload)
         if not isinstance(payload, m.FollowerRequest):
             raise Unreachable(self.name, f"a follower does not accept {type(payload).__name__} requests")
         match payload:
             case m.Drop():
-                return self._reply_after_removing_files(payload.database, self._log_store.receive(payload))
+                return self._remove_database_files_then_reply(
+                    payload.database, self._log_store.receive(payload)
+                )
             case m.Compact() if boottime() >= self._next_cold_storage_check_at:
                 return self._compact_log(self._log_store, payload)
             case _:
@@ -154,7 +161,7 @@ class Follower(ActorService):
             boottime() + limits.COMPACTION_DELAY_SECONDS,
         )
 
-    async def _reply_after_removing_files(
+    async def _remove_database_files_then_reply(
         self, database: str, reply: Payload | DeferredReply[Payload]
     ) -> Payload:
         """Delete a dropped database's files on this node, then reply. Reply `NoSuchLog` while they are in use."""
@@ -166,7 +173,7 @@ class Follower(ActorService):
                 )
             except Unreachable:
                 return m.NoSuchLog(database, 0, dropped=True)
-            await threads.run_in_thread(remove_restored_files, self.data_subdirectory("past"), database)
+            await threads.run_in_thread(remove_cached_restore_files, self.data_subdirectory("past"), database)
         return answer
 
     # The journal
@@ -189,15 +196,15 @@ class Follower(ActorService):
                     lease_seconds=self.settings.config.lease_seconds,
                 )
             except (ForeignDirectory, Corrupt, UnsupportedVersion) as error:
-                self._open_error = error
-                self._open_attempted_event.set()
+                self._journal_open_error = error
+                self._journal_open_attempted_event.set()
                 return
             except StorageFull as error:
-                self._open_error = error
-                self._open_attempted_event.set()
+                self._journal_open_error = error
+                self._journal_open_attempted_event.set()
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
-        self._open_error = None
-        self._open_attempted_event.set()
+        self._journal_open_error = None
+        self._journal_open_attempted_event.set()
         self.spawn(self._report_silent_primaries(self._log_store))
         self.spawn(self._remove_unused_directories())
         if self.settings.cold:  # without cold storage, no log is ever compacted
@@ -225,7 +232,7 @@ class Follower(ActorService):
             await asyncio.sleep(TICK_INTERVAL_SECONDS)
 
     def _disk_space_problems(self) -> list[str]:
-        full = self._log_store.disk_full_error if self._log_store else self._open_error
+        full = self._log_store.disk_full_error if self._log_store else self._journal_open_error
         if full is not None:
             return [_describe_journal_problem(full)]
         if self._log_store is None or self._log_store.has_space:
@@ -233,7 +240,7 @@ class Follower(ActorService):
         return [
             f"the disk of {self._journal_directory} has no space for the next {limits.SEGMENT_BYTES >> 20} MiB of "
             "the journal. A database rejects writes when fewer than a quorum of its followers have space. "
-            f"{_FREE_SPACE_ADVICE}"
+            f"{_DISK_FULL_ADVICE_TEXT}"
         ]
 
     async def _report_silent_primaries(self, logs: LogStore) -> None:
@@ -268,7 +275,9 @@ class Follower(ActorService):
                     break
                 asked = leaderless[start : start + limits.DATABASES_PER_MEMBERSHIP_CHECK]
                 with suppress(Error):  # the next round asks again
-                    for database in await self.environment.peers.internal_registry_proxy().former_memberships(
+                    for (
+                        database
+                    ) in await self.environment.peers.internal_registry_proxy().find_former_memberships(
                         self.name, asked
                     ):
                         history = await asyncio.to_thread(self._read_archived_history, database)
@@ -334,7 +343,7 @@ class Follower(ActorService):
 def _describe_journal_problem(error: Error) -> str:
     """Return the status problem for an error that keeps a journal from being opened or written."""
     if isinstance(error, StorageFull):
-        return f"the journal's disk is full: {error.summary}. {_FREE_SPACE_ADVICE}"
+        return f"the journal's disk is full: {error.summary}. {_DISK_FULL_ADVICE_TEXT}"
     advice = "Restart the follower with an empty directory." if isinstance(error, Corrupt) else error.advice
     return f"the journal cannot be opened: {error.summary}. {advice}"
 

@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import groupby
 from pathlib import Path
 
-from raylite.actors.core.log import StoredLog, UnindexedRange
+from raylite.actors.core.log import StoredLog, UnindexedLogRange
 from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower import quarantine
@@ -29,9 +29,9 @@ from raylite.actors.follower.checkpoint import (
 )
 from raylite.actors.follower.ownership import JournalOwner, claim_journal_directory
 from raylite.actors.follower.records import (
-    POSITION_BYTES,
+    ENCODED_LOG_POSITION_BYTES,
     SALT_BYTES,
-    SYNCED,
+    SYNC_MARK_RECORD,
     JournalRecord,
     RecordKind,
     decode_record_header,
@@ -40,12 +40,12 @@ from raylite.actors.follower.records import (
 from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.actors.follower.recovery import (
     JournalRecovery,
-    NewSegment,
+    SegmentToCreate,
     ValidRecord,
     read_segment_header,
     scan_segment,
 )
-from raylite.actors.follower.segment import FIRST_RECORD_OFFSET, OpenSegment, SegmentHeader
+from raylite.actors.follower.segment import FIRST_RECORD_OFFSET, SegmentHeader, WritableSegment
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.storage.files import FileSystem, RealFileSystem
@@ -53,13 +53,13 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
 from raylite.policies.limits import DIRECTORY_LOCK_WAIT_SECONDS, SEGMENT_BYTES
 
-SEGMENT_RESERVE_DIVISOR = 64
+DISK_FULL_RESERVE_DIVISOR = 64
 """The last 1/64 of a journal segment is reserved for small writes and compaction, in case the disk fills up."""
-MAX_SMALL_BATCH_BYTES = 1024
+MAX_WRITE_BYTES_ON_FULL_DISK = 1024
 """The largest batch of records that may use the space which each segment reserves for a full disk."""
 
 
-def new_salt() -> bytes:
+def new_segment_salt() -> bytes:
     """Return a random salt for a new journal segment. Its records carry the salt, which tells them from stale data."""
     return machine.current_machine.secure_random_bytes(SALT_BYTES)
 
@@ -83,7 +83,7 @@ class Journal:
         *,
         lock: int,
         recovery: JournalRecovery,
-        current: OpenSegment,
+        current: WritableSegment,
         segment_bytes: int,
         salt: Callable[[], bytes],
     ) -> None:
@@ -94,7 +94,7 @@ class Journal:
         self._segment_bytes, self._make_salt = segment_bytes, salt
         self.newest_segment, self.has_space = current.header.number, True
         self._is_next_segment_preallocated = False
-        self._last_scanned_range: tuple[UnindexedRange, StoredLog] | None = None
+        self._cached_log_range_scan: tuple[UnindexedLogRange, StoredLog] | None = None
         self._failure_reason = ""
         self.fsync_count, self.total_fsync_seconds = 0, 0.0
 
@@ -107,7 +107,7 @@ class Journal:
         *,
         segment_bytes: int = SEGMENT_BYTES,
         lock_seconds: float = DIRECTORY_LOCK_WAIT_SECONDS,
-        salt: Callable[[], bytes] = new_salt,
+        salt: Callable[[], bytes] = new_segment_salt,
     ) -> Journal:
         """Open the journal in this directory, or create an empty one. This blocks while it reads all segments.
 
@@ -147,7 +147,7 @@ class Journal:
     @property
     def has_unsynced_records(self) -> bool:
         """Whether a record that needs an fsync has been written since the last one. Commit positions need none."""
-        return self._current_segment.required_sync_offset > self._current_segment.synced_offset
+        return self._current_segment.end_of_records_needing_fsync > self._current_segment.synced_offset
 
     @property
     def needs_sync_mark(self) -> bool:
@@ -170,8 +170,8 @@ class Journal:
         if self._failure_reason:
             raise StorageFailed(str(self._directory), self._failure_reason)
         kept = (
-            self._current_segment.capacity_bytes // SEGMENT_RESERVE_DIVISOR
-            if size > MAX_SMALL_BATCH_BYTES and not for_compaction
+            self._current_segment.capacity_bytes // DISK_FULL_RESERVE_DIVISOR
+            if size > MAX_WRITE_BYTES_ON_FULL_DISK and not for_compaction
             else 0
         )
         if size and not self._current_segment.has_space_for(size + kept):
@@ -216,7 +216,7 @@ class Journal:
             if self.has_unsynced_records:
                 self._current_segment.sync()  # a mark covers only earlier fsyncs, and there is space for just one
             if self.needs_sync_mark:
-                self._current_segment.append([SYNCED])
+                self._current_segment.append([SYNC_MARK_RECORD])
                 self._current_segment.sync()
 
     def prepare(self) -> None:
@@ -250,34 +250,34 @@ class Journal:
         return found
 
     def read_unindexed_chunks(
-        self, database: str, part: UnindexedRange, after: Bookmark, limit: int
+        self, database: str, part: UnindexedLogRange, after: Bookmark, limit: int
     ) -> list[bytes] | None:
         """Read about `limit` bytes of chunks after position `after`, from a log range that is not indexed in memory.
 
         Returns None if the range does not contain `after`. This scans all segments of the range, unless the previous
         call used the same range. Only one thread may call it at a time. It raises `Corrupt` like `read_chunks`.
         """
-        if self._last_scanned_range is None or self._last_scanned_range[0] is not part:
-            self._last_scanned_range = None
+        if self._cached_log_range_scan is None or self._cached_log_range_scan[0] is not part:
+            self._cached_log_range_scan = None
             try:
-                self._last_scanned_range = part, self._scan_unindexed_range(database, part)
+                self._cached_log_range_scan = part, self._scan_unindexed_range(database, part)
             except FileNotFoundError as error:
                 raise Corrupt(
                     "a follower's journal",
                     f"segments {part.first_segment} to {part.last_segment}",
                     "a segment file is missing",
                 ) from error
-        log = self._last_scanned_range[1]
+        log = self._cached_log_range_scan[1]
         chosen = log.chunk_slice_after(after, limit)
         return None if chosen is None else self.read_chunks(log.log_index.record_locations[chosen])
 
-    def _scan_unindexed_range(self, database: str, part: UnindexedRange) -> StoredLog:
+    def _scan_unindexed_range(self, database: str, part: UnindexedLogRange) -> StoredLog:
         """Rebuild the index of an old part of a database's log from its journal records, including truncations."""
-        base, some = part.start_base, "an incarnation"
+        base, some = part.preceding_log_base, "an incarnation"
         state = RecoveredLog.from_checkpoint(
             CheckpointEntry(
-                database, some, 0, base.position, base.members, base.epoch_table, base.time_us,
-                ReplayStartRecord.FIRST_RECORD, False,
+                database, some, 0, base.position, base.members, base.epoch_table, base.entry_unix_time_us,
+                ReplayStartRecord.OLDEST_REMAINING_RECORD, False,
                 False
             )
         )  # fmt: skip
@@ -338,14 +338,14 @@ class Journal:
         header = SegmentHeader(
             old.header.number + 1, self._make_salt(), old.header.number, old.end_offset, old.database_count
         )
-        needed = max(self._segment_bytes, FIRST_RECORD_OFFSET + size + SYNCED.size_bytes)
+        needed = max(self._segment_bytes, FIRST_RECORD_OFFSET + size + SYNC_MARK_RECORD.size_bytes)
         try:
             descriptor = segments.create(self._file_system, self._directory, header, b"", [needed])
         except StorageFull:
             self.has_space = self._is_next_segment_preallocated = False
             raise
         self._salts_by_segment[header.number] = header.salt
-        self._current_segment = OpenSegment(self._file_system, descriptor, header, set())
+        self._current_segment = WritableSegment(self._file_system, descriptor, header, set())
         self.newest_segment, self.has_space, self._is_next_segment_preallocated = header.number, True, False
         old.close()
 
@@ -357,7 +357,7 @@ class Journal:
         payload = data[head.payload_offset - head.start_offset :]
         if zlib.crc32(payload) != head.payload_checksum:
             raise _corrupt_record_error(location, "checksum mismatch")
-        return bytes(payload[POSITION_BYTES:])
+        return bytes(payload[ENCODED_LOG_POSITION_BYTES:])
 
     @contextmanager
     def _open_segment_file(self, segment: int) -> Generator[int]:
@@ -397,18 +397,18 @@ def _corrupt_record_error(location: RecordLocation, reason: str) -> Corrupt:
 
 
 def _create_first_segment(
-    files: FileSystem, directory: Path, new_segment: NewSegment, segment_bytes: int
-) -> OpenSegment:
+    files: FileSystem, directory: Path, new_segment: SegmentToCreate, segment_bytes: int
+) -> WritableSegment:
     """Durably create the first segment after recovery. On a full disk it is smaller, so that reads still work."""
     least = FIRST_RECORD_OFFSET + len(new_segment.encoded_records)
     sizes = [segment_bytes >> shift for shift in range(0, 12, 2) if segment_bytes >> shift > least]
     descriptor = segments.create(
         files, directory, new_segment.header, new_segment.encoded_records, [*sizes, least]
     )
-    return OpenSegment(files, descriptor, new_segment.header, set(new_segment.database_ids))
+    return WritableSegment(files, descriptor, new_segment.header, set(new_segment.database_ids))
 
 
-def _free_unused_space(files: FileSystem, directory: Path, new_segment: NewSegment) -> None:
+def _free_unused_space(files: FileSystem, directory: Path, new_segment: SegmentToCreate) -> None:
     """Free the preallocated space after the last valid record of the previous segment, which is now read-only."""
     descriptor = files.open(segments.segment_path(directory, new_segment.previous_segment_number))
     try:

@@ -28,10 +28,10 @@ from raylite.actors.core.log_effects import (
 )
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.follower.checkpoint import CheckpointBuilder
-from raylite.actors.follower.journal import MAX_SMALL_BATCH_BYTES, Journal
+from raylite.actors.follower.journal import MAX_WRITE_BYTES_ON_FULL_DISK, Journal
 from raylite.actors.follower.pins import SegmentPins
 from raylite.actors.follower.records import (
-    POSITION_BYTES,
+    ENCODED_LOG_POSITION_BYTES,
     RECORD_HEADER_BYTES,
     JournalRecord,
     StoreFollowerJoined,
@@ -52,9 +52,9 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import error_to_failure
 
-CrashCallback = Callable[[BaseException], None]
+FatalDiskErrorCallback = Callable[[BaseException], None]
 """A function that ends the process after a disk failure, so that recovery can find out which writes were stored."""
-_REPLY_EFFECT_TYPES = (core.SendReply, core.ReadIndexedChunks, core.ReadUnindexedChunks)
+_REPLY_EFFECT_TYPES = (core.SendReply, core.ReadChunksAtKnownLocations, core.ScanJournalForChunks)
 _MAX_NON_CHUNK_RECORDS_PER_REQUEST = 4
 """The maximum number of records that a request writes in addition to its chunks."""
 
@@ -67,8 +67,8 @@ class LogStore:
     `_deleted_databases` lists deleted databases.
 
     Most logs are idle, so periodic work never scans `_logs`. It uses `_segment_pins`, `_checkpoint_builder` and three
-    subsets: `_indexed_logs` has every log with chunks in memory, `_logs_expecting_heartbeats` every log that expects
-    heartbeats, and `_corrupt_logs_by_id` every discarded log.
+    subsets: `_logs_with_in_memory_index` has every log with chunks in memory, `_logs_expecting_heartbeats` every log
+    that expects heartbeats, and `_corrupt_logs_by_id` every discarded log.
 
     Attributes:
         disk_full_error: The latest out-of-space error, or None once there is space again.
@@ -79,7 +79,7 @@ class LogStore:
         self,
         journal: Journal,
         spawn: SpawnTask,
-        crash: CrashCallback,
+        crash: FatalDiskErrorCallback,
         write_batcher: WriteBatcher,
         *,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
@@ -112,7 +112,9 @@ class LogStore:
             one: None for one, found in journal.recovered_logs.items() if found.is_database_deleted
         }
         journal.recovered_logs.clear()
-        self._indexed_logs = {name: log for name, log in self._logs.items() if log.log_index.record_locations}
+        self._logs_with_in_memory_index = {
+            name: log for name, log in self._logs.items() if log.log_index.record_locations
+        }
         self._corrupt_logs_by_id = {
             name: log for name, log in self._logs.items() if log.is_discarded_as_corrupt
         }
@@ -130,7 +132,7 @@ class LogStore:
         self._replies_awaiting_fsync: list[tuple[DeferredReply[Payload], Payload]] = []
         self._loop = asyncio.get_running_loop()
         self._is_group_commit_scheduled = self._has_written_since_tick = False
-        self._newest_seen_segment, self._may_have_deletable_segments = journal.newest_segment, True
+        self._newest_segment_at_last_tick, self._may_have_deletable_segments = journal.newest_segment, True
         self._next_segment_deletion_at = self._next_preallocation_at = 0.0
         self._segment_scan_lock = asyncio.Lock()
 
@@ -169,7 +171,7 @@ class LogStore:
             database
             for database in chain(
                 sorted(self._corrupt_logs_by_id),
-                self._segment_pins.databases_pinning_before(self.journal.newest_segment),
+                self._segment_pins.databases_needing_older_segments(self.journal.newest_segment),
             )
             if self.is_leaderless(database, now, seconds) and database not in self.conflicting_commits
         ]
@@ -180,11 +182,11 @@ class LogStore:
         A log with committed entries that the database's `history` lacks is kept instead.
         """
         log = self._logs[database]
-        if history is not None and log.conflicts_with(history):
+        if history is not None and log.has_diverged_from(history):
             self.conflicting_commits[database] = log.commit_position
             return
-        self.journal.reserve_space(MAX_SMALL_BATCH_BYTES)
-        self._create_log_incarnation(database)
+        self.journal.reserve_space(MAX_WRITE_BYTES_ON_FULL_DISK)
+        self._create_empty_log(database)
 
     def find_missing_logs(self, payload: m.CheckLogs) -> m.MissingLogs:
         """Report which of the requested logs this follower lacks, or has with another incarnation or commit position.
@@ -220,7 +222,7 @@ class LogStore:
             return reply
         try:
             self.journal.reserve_space(
-                _max_bytes_written(payload, log), for_compaction=isinstance(payload, m.Compact)
+                _max_journal_bytes_for_request(payload, log), for_compaction=isinstance(payload, m.Compact)
             )
             if log is None and not self.journal.has_space:
                 return error_to_failure(
@@ -231,7 +233,7 @@ class LogStore:
                     )
                 )
             if log is None or (isinstance(payload, m.Join) and log.needs_new_incarnation(payload)):
-                self._queue_reply(reply, self._create_log_incarnation(payload.database))
+                self._queue_reply(reply, self._create_empty_log(payload.database))
             else:
                 log.has_disk_space, log.wall_clock_us = self.journal.has_space, wall_us()
                 self._apply_effects(log, log.receive(payload, reply, boottime()))
@@ -243,7 +245,7 @@ class LogStore:
             self.disk_full_error = error
             return core.disk_full_reply(payload) or error_to_failure(error)
         except StorageFailed as error:
-            self._crash(error)
+            self._crash_follower(error)
             raise
         return reply
 
@@ -260,7 +262,7 @@ class LogStore:
         for database in sorted(self._databases_with_deferred_promise):
             log = self._logs[database]
             with suppress(StorageFull):  # the request stays deferred
-                self.journal.reserve_space(MAX_SMALL_BATCH_BYTES)
+                self.journal.reserve_space(MAX_WRITE_BYTES_ON_FULL_DISK)
                 log.wall_clock_us = wall_us()
                 self._apply_effects(log, log.tick(now))
             if not log.has_deferred_promise:
@@ -268,14 +270,16 @@ class LogStore:
         if not self._has_written_since_tick:
             self.journal.write_sync_mark()
         self._has_written_since_tick = False
-        if self.journal.newest_segment > self._newest_seen_segment:
-            self._newest_seen_segment = self.journal.newest_segment
-            for log in self._indexed_logs.values():
-                log.stored_log.unindex_before_segment(
-                    self._newest_seen_segment - limits.JOURNAL_INDEXED_SEGMENTS + 1
+        if self.journal.newest_segment > self._newest_segment_at_last_tick:
+            self._newest_segment_at_last_tick = self.journal.newest_segment
+            for log in self._logs_with_in_memory_index.values():
+                log.stored_log.evict_index_before_segment(
+                    self._newest_segment_at_last_tick - limits.JOURNAL_INDEXED_SEGMENTS + 1
                 )
-            self._indexed_logs = {
-                name: log for name, log in self._indexed_logs.items() if log.log_index.record_locations
+            self._logs_with_in_memory_index = {
+                name: log
+                for name, log in self._logs_with_in_memory_index.items()
+                if log.log_index.record_locations
             }
         if self.journal.has_space or now >= self._next_preallocation_at:
             self.journal.prepare()
@@ -308,7 +312,7 @@ class LogStore:
         self._fsync_and_send_replies()
         self.journal.close()
 
-    def _create_log_incarnation(self, database: str) -> m.Joined:
+    def _create_empty_log(self, database: str) -> m.Joined:
         """Create an empty log for the database under a new random incarnation id. It replaces any earlier log."""
         incarnation = token_hex(8)
         self.conflicting_commits.pop(database, None)
@@ -333,15 +337,17 @@ class LogStore:
                 locations = self.journal.write(records)
             except StorageFull as error:
                 if any(not isinstance(record.change, StoreCommitPosition) for record in records):
-                    self._crash(error)  # a bug: too little was reserved, and memory is ahead of the journal
+                    self._crash_follower(
+                        error
+                    )  # a bug: too little was reserved, and memory is ahead of the journal
                     raise
                 records, locations = [], []  # an older commit position is still correct
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StoreChunk):
                     log.stored_log.log_index.record_locations.append(location)
-                    self._indexed_logs[log.database] = log
+                    self._logs_with_in_memory_index[log.database] = log
                 elif isinstance(record.change, StoreLogBase):
-                    log.stored_log.base_record_segment, self._may_have_deletable_segments = (
+                    log.stored_log.segment_with_base_record, self._may_have_deletable_segments = (
                         location.segment,
                         True,
                     )
@@ -353,9 +359,9 @@ class LogStore:
         for effect in effects:  # a failed write has raised above, so it sends no reply
             if isinstance(effect, core.SendReply):
                 self._queue_reply(cast("DeferredReply[Payload]", effect.reply_to), effect.message)
-            elif isinstance(effect, core.ReadIndexedChunks):
+            elif isinstance(effect, core.ReadChunksAtKnownLocations):
                 self._spawn_task(self._read_indexed_chunks(log, effect))
-            elif isinstance(effect, core.ReadUnindexedChunks):
+            elif isinstance(effect, core.ScanJournalForChunks):
                 self._spawn_task(self._read_unindexed_chunks(log, effect))
 
     def _on_log_dropped_or_discarded(self, log: core.FollowerLog) -> None:
@@ -372,10 +378,14 @@ class LogStore:
 
     def _untrack_log(self, database: str) -> None:
         self._segment_pins.set_oldest_segment(database, None)
-        for subset in (self._indexed_logs, self._logs_expecting_heartbeats, self._corrupt_logs_by_id):
+        for subset in (
+            self._logs_with_in_memory_index,
+            self._logs_expecting_heartbeats,
+            self._corrupt_logs_by_id,
+        ):
             subset.pop(database, None)
 
-    def _crash(self, error: Error) -> None:
+    def _crash_follower(self, error: Error) -> None:
         """Crash the follower. Under `raylite.local()` the call returns, but nothing may be acknowledged afterwards."""
         self._fatal_error = error
         self._on_fatal_error(error)
@@ -400,7 +410,7 @@ class LogStore:
             if self.journal.has_unsynced_records:
                 self.journal.sync()
         except StorageFailed as error:
-            self._crash(error)
+            self._crash_follower(error)
             return
         for reply, message in replies:
             reply.resolve(message)
@@ -408,12 +418,14 @@ class LogStore:
 
     # Reading
 
-    async def _read_indexed_chunks(self, log: core.FollowerLog, effect: core.ReadIndexedChunks) -> None:
+    async def _read_indexed_chunks(
+        self, log: core.FollowerLog, effect: core.ReadChunksAtKnownLocations
+    ) -> None:
         await self._read_chunks_and_reply(
             log, effect, partial(self.journal.read_chunks, effect.record_locations)
         )
 
-    async def _read_unindexed_chunks(self, log: core.FollowerLog, effect: core.ReadUnindexedChunks) -> None:
+    async def _read_unindexed_chunks(self, log: core.FollowerLog, effect: core.ScanJournalForChunks) -> None:
         """Answer a request for old chunks that are no longer indexed in memory, by scanning their journal segments.
 
         Such reads run one at a time, because each loads a segment into memory.
@@ -441,7 +453,7 @@ class LogStore:
     async def _read_chunks_and_reply(
         self,
         log: core.FollowerLog,
-        effect: core.ReadIndexedChunks | core.ReadUnindexedChunks,
+        effect: core.ReadChunksAtKnownLocations | core.ScanJournalForChunks,
         read: Callable[[], list[bytes] | None],
     ) -> None:
         """Call `read` on a thread, and reply with the chunks that it returns."""
@@ -453,7 +465,7 @@ class LogStore:
                 or effect.after_position.sequence > log.base_position.sequence
             )
             if is_held and not (log.is_database_deleted or log.is_discarded_as_corrupt):
-                self._crash(error)
+                self._crash_follower(error)
                 return
             chunks = None  # the range was compacted during the read
         answer = (
@@ -470,12 +482,12 @@ class LogStore:
         self._queue_reply(cast("DeferredReply[Payload]", effect.reply_to), answer)
 
 
-def _max_bytes_written(payload: m.FollowerRequest, log: core.FollowerLog | None) -> int:
+def _max_journal_bytes_for_request(payload: m.FollowerRequest, log: core.FollowerLog | None) -> int:
     """Return an upper bound on the bytes that a replication request writes to the journal.
 
     The record of a commit position does not count if it is all that the request writes.
     """
-    record = RECORD_HEADER_BYTES + len(payload.database.encode()) + POSITION_BYTES
+    record = RECORD_HEADER_BYTES + len(payload.database.encode()) + ENCODED_LOG_POSITION_BYTES
     match payload:
         case m.Append() if payload.chunks or (log and payload.epoch > log.promise_state.promised_epoch):
             return record * (_MAX_NON_CHUNK_RECORDS_PER_REQUEST + len(payload.chunks)) + sum(

@@ -31,7 +31,7 @@ class SegmentPins:
         """Return the number of the oldest segment that any log needs, or `newest` if no log needs a segment."""
         return min(self._databases_by_segment, default=newest)
 
-    def databases_pinning_before(self, segment: int) -> Iterator[str]:
+    def databases_needing_older_segments(self, segment: int) -> Iterator[str]:
         """Yield the databases that need a segment older than `segment`, ordered by segment and then by id."""
         for number in sorted(self._databases_by_segment):
             if number < segment:

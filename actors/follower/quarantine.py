@@ -29,8 +29,14 @@ def quarantine_journal_files(files: FileSystem, directory: Path) -> None:
     """
     folder, numbers = directory / QUARANTINE_FOLDER_NAME, segment.list_segment_numbers(files, directory)
     sources = [(number, "segment", segment.segment_path(directory, number)) for number in numbers]
-    if checkpoint.FILE_NAME in files.list_directory(directory):
-        sources.append((max(numbers, default=0), checkpoint.FILE_NAME, directory / checkpoint.FILE_NAME))
+    if checkpoint.CHECKPOINT_FILE_NAME in files.list_directory(directory):
+        sources.append(
+            (
+                max(numbers, default=0),
+                checkpoint.CHECKPOINT_FILE_NAME,
+                directory / checkpoint.CHECKPOINT_FILE_NAME,
+            )
+        )
     with translate_disk_full(directory):
         files.make_directory(folder)
         present = set(files.list_directory(folder))

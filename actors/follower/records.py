@@ -38,13 +38,13 @@ from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.versions import check_stored_version, unknown_format_error
 
-VERSION = 1
+RECORD_FORMAT_VERSION = 1
 MAGIC = b"RLJR"
 SALT_BYTES = 8
 _FIXED_HEADER_STRUCT = struct.Struct(f">4s{SALT_BYTES}sBBBxIIII")
 CHECKSUM_STRUCT = struct.Struct(">I")
 _EPOCH_STRUCT = struct.Struct(">Q")
-POSITION_BYTES = PACKED_BOOKMARK_BYTES
+ENCODED_LOG_POSITION_BYTES = PACKED_BOOKMARK_BYTES
 RECORD_HEADER_BYTES = _FIXED_HEADER_STRUCT.size + CHECKSUM_STRUCT.size
 MAX_DATABASE_ID_BYTES = 255
 
@@ -112,7 +112,7 @@ class RecordFields(msgspec.Struct, frozen=True, gc=False):
         return RECORD_HEADER_BYTES + len(self.database) + len(self.payload_prefix) + len(self.payload_body)
 
 
-SYNCED = RecordFields(RecordKind.SYNC_MARK, b"")
+SYNC_MARK_RECORD = RecordFields(RecordKind.SYNC_MARK, b"")
 
 
 class RecordHeader(msgspec.Struct, frozen=True, gc=False):
@@ -124,8 +124,8 @@ class RecordHeader(msgspec.Struct, frozen=True, gc=False):
     kind: int
     database: str
     payload_checksum: int
-    segment_database_count: int
-    synced_offset: int
+    database_count_in_segment: int
+    segment_fsynced_offset: int
     start_offset: int
     payload_offset: int
     end_offset: int
@@ -164,10 +164,10 @@ def check_supported_format(kind: int, payload: memoryview) -> None:
             "a journal record", f"kind {kind}", f"kinds up to {max(_KNOWN_RECORD_KINDS)}"
         )
     if kind == RecordKind.CHUNK:
-        check_version(payload[POSITION_BYTES:], "a log entry in a journal")
+        check_version(payload[ENCODED_LOG_POSITION_BYTES:], "a log entry in a journal")
 
 
-def decode_change(kind: int, payload: memoryview) -> JournalChange:
+def decode_journal_change(kind: int, payload: memoryview) -> JournalChange:
     """Decode the payload of any record except a CHUNK. Raise `Corrupt` if it is invalid."""
     try:
         match kind:
@@ -199,18 +199,18 @@ def decode_change(kind: int, payload: memoryview) -> JournalChange:
 
 def decode_position(payload: memoryview) -> Bookmark:
     """Decode the log position at the start of a payload. Raise `Corrupt` if the payload is too short."""
-    if len(payload) < POSITION_BYTES:
+    if len(payload) < ENCODED_LOG_POSITION_BYTES:
         raise Corrupt(
             "a follower's journal",
             "a record's bookmark",
-            f"record is truncated: {len(payload)} bytes, expected {POSITION_BYTES}",
+            f"record is truncated: {len(payload)} bytes, expected {ENCODED_LOG_POSITION_BYTES}",
         )
-    return Bookmark.unpack(payload[:POSITION_BYTES])
+    return Bookmark.unpack(payload[:ENCODED_LOG_POSITION_BYTES])
 
 
 def _decode_position_payload(payload: memoryview) -> Bookmark:
-    if len(payload) != POSITION_BYTES:
-        raise ValueError(f"bookmark has {len(payload)} bytes, expected {POSITION_BYTES}")
+    if len(payload) != ENCODED_LOG_POSITION_BYTES:
+        raise ValueError(f"bookmark has {len(payload)} bytes, expected {ENCODED_LOG_POSITION_BYTES}")
     return decode_position(payload)
 
 
@@ -238,7 +238,7 @@ class RecordEncoder:
         checksum = zlib.crc32(parts.payload_body, zlib.crc32(parts.payload_prefix))
         size = len(parts.payload_prefix) + len(parts.payload_body)
         fixed = _FIXED_HEADER_STRUCT.pack(
-            MAGIC, self._salt, VERSION, parts.kind, len(parts.database), size, checksum,
+            MAGIC, self._salt, RECORD_FORMAT_VERSION, parts.kind, len(parts.database), size, checksum,
             len(self._segment_database_ids), self._synced_offset,
         )  # fmt: skip
         location = RecordLocation(
@@ -272,7 +272,7 @@ def decode_record_header(data: memoryview, index: int, offset: int, salt: bytes)
     (own,) = CHECKSUM_STRUCT.unpack_from(data, index + _FIXED_HEADER_STRUCT.size)
     if own != zlib.crc32(database, zlib.crc32(fixed, offset)):
         return None
-    check_stored_version("a journal record", version, VERSION)
+    check_stored_version("a journal record", version, RECORD_FORMAT_VERSION)
     payload = offset + RECORD_HEADER_BYTES + id_size
     try:
         name = str(database, "utf-8")

@@ -17,11 +17,11 @@ from raylite.actors.core.log_effects import (
 from raylite.actors.core.log_index import LogIndex, RecordLocation
 from raylite.actors.follower.checkpoint import CheckpointEntry, ReplayStartRecord
 from raylite.actors.follower.records import (
-    POSITION_BYTES,
+    ENCODED_LOG_POSITION_BYTES,
     JournalChange,
     RecordKind,
     StoreFollowerJoined,
-    decode_change,
+    decode_journal_change,
     decode_position,
 )
 from raylite.policies.bookmark import Bookmark, initial_bookmark
@@ -58,7 +58,7 @@ class RecoveredLog:
         self.stored_log = StoredLog(LogIndex(initial_bookmark(self.database), None), join_segment=segment)
         self.is_discarded_as_corrupt = self.is_discard_recorded = False
         self._awaited_record, self._is_detached_from_base, self._is_replay_finished = (
-            ReplayStartRecord.FIRST_RECORD,
+            ReplayStartRecord.OLDEST_REMAINING_RECORD,
             False,
             True,
         )
@@ -75,7 +75,7 @@ class RecoveredLog:
         state.is_discarded_as_corrupt = state.is_discard_recorded = entry.is_discarded_as_corrupt
         state.is_database_deleted = entry.is_database_deleted
         if entry.log_base:
-            state.stored_log = StoredLog(LogIndex.starting_after(entry.log_base))
+            state.stored_log = StoredLog(LogIndex.create_starting_after(entry.log_base))
         state._awaited_record, state._is_detached_from_base, state._is_replay_finished = (
             entry.replay_start_record,
             True,
@@ -88,7 +88,7 @@ class RecoveredLog:
 
         Discard the log as corrupt if a record that its checkpoint entry relies on never appeared.
         """
-        if self._awaited_record is not ReplayStartRecord.FIRST_RECORD:
+        if self._awaited_record is not ReplayStartRecord.OLDEST_REMAINING_RECORD:
             self.discard_as_corrupt()
         self._is_detached_from_base, self._is_replay_finished = False, True
 
@@ -102,13 +102,13 @@ class RecoveredLog:
         """The position of the last chunk, whether or not it completes its entry."""
         return self.log_index.position_after_chunks(len(self.log_index.chunks))
 
-    def unindex_before_segment(self, segment: int) -> None:
+    def evict_index_before_segment(self, segment: int) -> None:
         """Drop the committed chunks before this segment from the in-memory index.
 
         Does nothing until the replay has reached the position at which the checkpoint says that the log starts.
         """
         if not self._is_detached_from_base:
-            self.stored_log.unindex_before_segment(segment)
+            self.stored_log.evict_index_before_segment(segment)
 
     def apply_change(self, change: JournalChange, location: RecordLocation) -> None:
         """Apply the journal change stored at `location`.
@@ -116,7 +116,7 @@ class RecoveredLog:
         If it cannot follow the log's state, raise `Corrupt` and change nothing.
         """
         if isinstance(change, StoreDatabaseDeleted):
-            self._reset_for_incarnation(self.incarnation, self.stored_log.join_record_segment)
+            self._reset_for_incarnation(self.incarnation, self.stored_log.segment_with_join_record)
             self.is_database_deleted = True
         elif self.is_database_deleted:
             raise self._corruption_error(
@@ -124,7 +124,7 @@ class RecoveredLog:
             )
         elif isinstance(change, StoreFollowerJoined):
             self._reset_for_incarnation(change.incarnation, location.segment)
-        elif self._awaited_record is ReplayStartRecord.JOIN_RECORD:
+        elif self._awaited_record is ReplayStartRecord.FOLLOWER_JOINED_RECORD:
             pass
         elif isinstance(change, StoreLogDiscarded):
             self.discard_as_corrupt()
@@ -135,11 +135,11 @@ class RecoveredLog:
     def replay_record(self, kind: int, payload: memoryview, location: RecordLocation) -> None:
         """Decode and apply a record read from disk. A chunk is verified against the running digest of the log."""
         if kind != RecordKind.CHUNK:
-            self.apply_change(decode_change(kind, payload), location)
-        elif self._awaited_record is ReplayStartRecord.JOIN_RECORD or self.is_discarded_as_corrupt:
+            self.apply_change(decode_journal_change(kind, payload), location)
+        elif self._awaited_record is ReplayStartRecord.FOLLOWER_JOINED_RECORD or self.is_discarded_as_corrupt:
             pass
-        elif not self._is_detached_from_base or self._chunk_follows_base(payload, location):
-            encoded = payload[POSITION_BYTES:]
+        elif not self._is_detached_from_base or self._is_first_chunk_after_log_base(payload, location):
+            encoded = payload[ENCODED_LOG_POSITION_BYTES:]
             chunk = parse_chunk_metadata(self.last_chunk_position, encoded)
             if chunk.position != decode_position(payload):
                 raise self._corruption_error(
@@ -153,27 +153,30 @@ class RecoveredLog:
         if self.is_database_deleted:
             return
         self.is_discarded_as_corrupt = True
-        self._awaited_record = ReplayStartRecord.FIRST_RECORD
+        self._awaited_record = ReplayStartRecord.OLDEST_REMAINING_RECORD
         self.stored_log = StoredLog(
-            LogIndex(initial_bookmark(self.database), None), join_segment=self.stored_log.join_record_segment
+            LogIndex(initial_bookmark(self.database), None),
+            join_segment=self.stored_log.segment_with_join_record,
         )
 
-    def _chunk_follows_base(self, payload: memoryview, location: RecordLocation) -> bool:
+    def _is_first_chunk_after_log_base(self, payload: memoryview, location: RecordLocation) -> bool:
         """Return whether a replayed chunk directly follows the start position that the checkpoint gives for the log.
 
         If so, the log ended at that position when the chunk was written, and the replay can continue from there.
         """
         position = decode_position(payload)
         if position == self.stored_log.base_position:
-            self._is_detached_from_base, self._awaited_record, self.stored_log.base_record_segment = (
+            self._is_detached_from_base, self._awaited_record, self.stored_log.segment_with_base_record = (
                 False,
-                ReplayStartRecord.FIRST_RECORD,
+                ReplayStartRecord.OLDEST_REMAINING_RECORD,
                 location.segment,
             )
             return False
         try:
             self._is_detached_from_base = (
-                parse_chunk_metadata(self.stored_log.base_position, payload[POSITION_BYTES:]).position
+                parse_chunk_metadata(
+                    self.stored_log.base_position, payload[ENCODED_LOG_POSITION_BYTES:]
+                ).position
                 != position
             )
         except Corrupt:
@@ -195,7 +198,7 @@ class RecoveredLog:
                     not self._is_detached_from_base
                     and committed.sequence > self.stored_log.commit_position.sequence
                 ):
-                    self._count_chunks_through(committed)
+                    self._count_chunks_up_to_position(committed)
                     self.stored_log.commit_position = committed
             case StoreLogTruncation(position):
                 self._truncate(position)
@@ -207,13 +210,13 @@ class RecoveredLog:
             case StoreLogBase(base):
                 if (
                     base.position == self.stored_log.base_position
-                    and self._awaited_record is ReplayStartRecord.BASE_RECORD
+                    and self._awaited_record is ReplayStartRecord.LOG_BASE_RECORD
                 ):
                     self._awaited_record = (
-                        ReplayStartRecord.FIRST_RECORD
+                        ReplayStartRecord.OLDEST_REMAINING_RECORD
                     )  # the chunks after it may have been truncated since
                 self.stored_log.set_base(base)
-                self.stored_log.base_record_segment = location.segment
+                self.stored_log.segment_with_base_record = location.segment
 
     def _truncate(self, position: Bookmark) -> None:
         stored = self.stored_log
@@ -223,18 +226,18 @@ class RecoveredLog:
             and position.sequence <= stored.base_position.sequence
         ):
             stored.log_index.truncate(0)  # the base entry was truncated, and appended again later
-            self._is_detached_from_base, self._awaited_record = True, ReplayStartRecord.BASE_RECORD
+            self._is_detached_from_base, self._awaited_record = True, ReplayStartRecord.LOG_BASE_RECORD
         if self._is_detached_from_base:
             self._is_detached_from_base = position != stored.base_position
             return
-        count = self._count_chunks_through(position)
+        count = self._count_chunks_up_to_position(position)
         if position.sequence < stored.commit_position.sequence:
             raise self._corruption_error(
                 f"log is truncated at {position}, before the committed entry {stored.commit_position}"
             )
         stored.log_index.truncate(count)
 
-    def _count_chunks_through(self, position: Bookmark) -> int:
+    def _count_chunks_up_to_position(self, position: Bookmark) -> int:
         """Return the number of chunks up to `position`. Raise `Corrupt` if it is not in the log."""
         count = self.log_index.count_chunks_through(position)
         if count is None:

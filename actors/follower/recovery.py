@@ -45,7 +45,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Corrupt
 
 
-class NewSegment(msgspec.Struct, frozen=True):
+class SegmentToCreate(msgspec.Struct, frozen=True):
     """The segment that must be created to finish recovery.
 
     Attributes:
@@ -78,7 +78,7 @@ class JournalRecovery:
         self.superseded_segment_paths: list[Path] = []
         self.found_corruption = False
 
-    def run(self, files: FileSystem, directory: Path, numbers: Sequence[int], salt: bytes) -> NewSegment:
+    def run(self, files: FileSystem, directory: Path, numbers: Sequence[int], salt: bytes) -> SegmentToCreate:
         """Replay the checkpoint and all segments, and return the new segment that the caller must create.
 
         That segment must be durable before `recovered_logs` is used. Raises `UnsupportedVersion` for anything that is
@@ -93,7 +93,7 @@ class JournalRecovery:
                 segment_path(directory, number) for number in numbers if number < checkpoint.first_segment
             ]
             numbers = numbers[len(self.superseded_segment_paths) :]
-        elif log_checkpoint.FILE_NAME in files.list_directory(directory):
+        elif log_checkpoint.CHECKPOINT_FILE_NAME in files.list_directory(directory):
             self.found_corruption = True
         new_segment = self._replay_segments(
             files, directory, numbers, salt, checkpoint.first_segment if checkpoint else 1
@@ -106,7 +106,7 @@ class JournalRecovery:
 
     def _replay_segments(
         self, files: FileSystem, directory: Path, numbers: Sequence[int], salt: bytes, first: int
-    ) -> NewSegment:
+    ) -> SegmentToCreate:
         headers = [read_segment_header(files, directory, number) for number in numbers]
         newest: SegmentScan | None = None
         for before, number, header, following in zip(
@@ -118,15 +118,15 @@ class JournalRecovery:
             newest = scan_segment(files, directory, number, following if adjacent else None)
             self._replay_segment(newest)
             for state in self.recovered_logs.values():
-                state.unindex_before_segment(number - limits.JOURNAL_INDEXED_SEGMENTS + 1)
+                state.evict_index_before_segment(number - limits.JOURNAL_INDEXED_SEGMENTS + 1)
         return (
             self._plan_first_segment(salt, first) if newest is None else self._plan_next_segment(newest, salt)
         )
 
-    def _plan_first_segment(self, salt: bytes, first: int) -> NewSegment:
+    def _plan_first_segment(self, salt: bytes, first: int) -> SegmentToCreate:
         self._discard_logs(list(self.recovered_logs))
         self.salts_by_segment[first] = salt
-        return NewSegment(SegmentHeader(first, salt, first - 1), b"", frozenset())
+        return SegmentToCreate(SegmentHeader(first, salt, first - 1), b"", frozenset())
 
     def _replay_segment(self, scanned: SegmentScan) -> None:
         """Apply a segment's records that were certainly fsynced, then discard the logs with corrupt records."""
@@ -139,7 +139,7 @@ class JournalRecovery:
         for item in scanned.records_and_invalid_ranges:
             if item.start_offset >= scanned.synced_offset:
                 break
-            if isinstance(item, InvalidRange):
+            if isinstance(item, InvalidByteRange):
                 lost |= self._databases_affected_by_corruption(item, scanned)
             elif item.header.kind != RecordKind.SYNC_MARK:
                 location = RecordLocation(
@@ -148,7 +148,9 @@ class JournalRecovery:
                 self._replay_record(item, location, lost)
         self._discard_logs(lost)
 
-    def _databases_affected_by_corruption(self, bad: InvalidRange, scanned: SegmentScan) -> frozenset[str]:
+    def _databases_affected_by_corruption(
+        self, bad: InvalidByteRange, scanned: SegmentScan
+    ) -> frozenset[str]:
         """Return the databases whose records the invalid bytes may have held.
 
         Without a valid record header, that is every database in the segment.
@@ -173,7 +175,7 @@ class JournalRecovery:
         except Corrupt:
             lost.add(database)
 
-    def _plan_next_segment(self, scanned: SegmentScan, salt: bytes) -> NewSegment:
+    def _plan_next_segment(self, scanned: SegmentScan, salt: bytes) -> SegmentToCreate:
         header = _next_segment_header(scanned, salt)
         self.salts_by_segment[header.number] = salt
         databases: set[bytes] = set()
@@ -189,7 +191,9 @@ class JournalRecovery:
             header, synced_offset=encoder.end_offset, database_count=len(databases)
         )
         last = scanned.segment_number if scanned.header is not None else 0
-        return NewSegment(header, encoder.to_bytes(), frozenset(databases), last, scanned.valid_end_offset)
+        return SegmentToCreate(
+            header, encoder.to_bytes(), frozenset(databases), last, scanned.valid_end_offset
+        )
 
     def _finish_log_replays(self, encoder: RecordEncoder) -> None:
         """Truncate each log that ends in an incomplete entry, and record each newly discarded log."""
@@ -242,7 +246,7 @@ class ValidRecord(msgspec.Struct, frozen=True, gc=False):
         return self.header.start_offset
 
 
-class InvalidRange(msgspec.Struct, frozen=True, gc=False):
+class InvalidByteRange(msgspec.Struct, frozen=True, gc=False):
     """A range of a segment that is not a valid record. `database` is set if the record's header is valid."""
 
     start_offset: int
@@ -262,7 +266,7 @@ class SegmentScan(msgspec.Struct, frozen=True):
 
     segment_number: int
     header: SegmentHeader | None
-    records_and_invalid_ranges: Sequence[ValidRecord | InvalidRange]
+    records_and_invalid_ranges: Sequence[ValidRecord | InvalidByteRange]
     synced_offset: int
     database_count: int
     seen_database_ids: frozenset[str]
@@ -273,7 +277,7 @@ class SegmentScan(msgspec.Struct, frozen=True):
         tail: list[ValidRecord] = []
         for item in self.records_and_invalid_ranges:
             if item.start_offset >= self.synced_offset:
-                if isinstance(item, InvalidRange):
+                if isinstance(item, InvalidByteRange):
                     break
                 tail.append(item)
         return tail
@@ -294,13 +298,13 @@ def scan_segment(
     """Read and verify one segment. `following` is the next segment's header, which states where this one ends."""
     descriptor = files.open(segment_path(directory, number))
     try:
-        data = _read(files, descriptor, files.size(descriptor))
+        data = _read_zeroing_bad_blocks(files, descriptor, files.size(descriptor))
     finally:
         files.close(descriptor)
     header = decode_header(data[:FIRST_RECORD_OFFSET], number)
     if header is None:
         return SegmentScan(number, None, (), FIRST_RECORD_OFFSET, 0, frozenset())
-    end = following.previous_end_offset if following else len(data)
+    end = following.previous_segment_end_offset if following else len(data)
     return _build_segment_scan(header, list(_scan_records(data, header.salt, end)), end, following)
 
 
@@ -308,12 +312,12 @@ def read_segment_header(files: FileSystem, directory: Path, number: int) -> Segm
     """Return the header of a segment, or None if it is corrupt."""
     descriptor = files.open(segment_path(directory, number))
     try:
-        return decode_header(_read(files, descriptor, FIRST_RECORD_OFFSET), number)
+        return decode_header(_read_zeroing_bad_blocks(files, descriptor, FIRST_RECORD_OFFSET), number)
     finally:
         files.close(descriptor)
 
 
-def _read(files: FileSystem, descriptor: int, size: int) -> bytes:
+def _read_zeroing_bad_blocks(files: FileSystem, descriptor: int, size: int) -> bytes:
     """Return the first `size` bytes of a file. Unreadable blocks become zeros, which fail their checksums later."""
     try:
         return files.pread(descriptor, size, 0)
@@ -321,12 +325,12 @@ def _read(files: FileSystem, descriptor: int, size: int) -> bytes:
         if error.errno != errno.EIO:
             raise
     return b"".join(
-        _read_block(files, descriptor, min(BLOCK_BYTES, size - offset), offset)
+        _read_block_or_zeros(files, descriptor, min(BLOCK_BYTES, size - offset), offset)
         for offset in range(0, size, BLOCK_BYTES)
     )
 
 
-def _read_block(files: FileSystem, descriptor: int, size: int, offset: int) -> bytes:
+def _read_block_or_zeros(files: FileSystem, descriptor: int, size: int, offset: int) -> bytes:
     try:
         return files.pread(descriptor, size, offset)
     except OSError as error:
@@ -337,21 +341,23 @@ def _read_block(files: FileSystem, descriptor: int, size: int, offset: int) -> b
 
 def _build_segment_scan(
     header: SegmentHeader,
-    found: list[tuple[ValidRecord | InvalidRange, RecordHeader | None]],
+    found: list[tuple[ValidRecord | InvalidByteRange, RecordHeader | None]],
     end: int,
     following: SegmentHeader | None,
 ) -> SegmentScan:
     heads = [head for _, head in found if head is not None]
-    synced = end if following else max((header.synced_offset, *(head.synced_offset for head in heads)))
-    counts = (header.database_count, *(head.segment_database_count for head in heads))
-    databases = max(counts if following is None else (following.previous_database_count, *counts))
+    synced = (
+        end if following else max((header.synced_offset, *(head.segment_fsynced_offset for head in heads)))
+    )
+    counts = (header.database_count, *(head.database_count_in_segment for head in heads))
+    databases = max(counts if following is None else (following.previous_segment_database_count, *counts))
     seen = frozenset(head.database for head in heads if head.database)
     return SegmentScan(header.number, header, [item for item, _ in found], synced, databases, seen)
 
 
 def _scan_records(
     data: bytes, salt: bytes, end: int
-) -> Iterator[tuple[ValidRecord | InvalidRange, RecordHeader | None]]:
+) -> Iterator[tuple[ValidRecord | InvalidByteRange, RecordHeader | None]]:
     """Yield a segment's valid records and invalid ranges up to `end`, each with its header if that is valid."""
     view = memoryview(data)
     offset = FIRST_RECORD_OFFSET
@@ -359,18 +365,18 @@ def _scan_records(
         head = decode_record_header(view, offset, offset, salt)
         if head is None:
             start, offset = offset, _find_next_valid_header(data, view, offset + 1, salt, end)
-            yield InvalidRange(start, offset), None
+            yield InvalidByteRange(start, offset), None
         else:
             offset = min(head.end_offset, end)
             yield _verify_record(view, head, end), head
 
 
-def _verify_record(view: memoryview, head: RecordHeader, end: int) -> ValidRecord | InvalidRange:
+def _verify_record(view: memoryview, head: RecordHeader, end: int) -> ValidRecord | InvalidByteRange:
     payload = view[head.payload_offset : head.end_offset]
     if head.end_offset <= min(end, len(view)) and zlib.crc32(payload) == head.payload_checksum:
         check_supported_format(head.kind, payload)
         return ValidRecord(head, payload)
-    return InvalidRange(head.start_offset, min(head.end_offset, end), head.database)
+    return InvalidByteRange(head.start_offset, min(head.end_offset, end), head.database)
 
 
 def _find_next_valid_header(data: bytes, view: memoryview, offset: int, salt: bytes, end: int) -> int:

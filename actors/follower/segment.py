@@ -25,7 +25,7 @@ from raylite.actors.follower.records import (
     CHECKSUM_STRUCT,
     RECORD_KINDS_WITHOUT_FSYNC,
     SALT_BYTES,
-    SYNCED,
+    SYNC_MARK_RECORD,
     RecordEncoder,
     RecordFields,
 )
@@ -50,8 +50,8 @@ class SegmentHeader(msgspec.Struct, frozen=True):
     number: int
     salt: bytes
     previous_segment_number: int = 0
-    previous_end_offset: int = 0
-    previous_database_count: int = 0
+    previous_segment_end_offset: int = 0
+    previous_segment_database_count: int = 0
     synced_offset: int = FIRST_RECORD_OFFSET
     database_count: int = 0
 
@@ -60,8 +60,8 @@ def encode_header(header: SegmentHeader) -> bytes:
     """Return the first two blocks of a segment, each with a copy of the header."""
     fixed = _HEADER_STRUCT.pack(
         _HEADER_MAGIC, _HEADER_VERSION, header.salt, header.number, header.previous_segment_number,
-        header.previous_end_offset,
-        header.previous_database_count, header.synced_offset, header.database_count,
+        header.previous_segment_end_offset,
+        header.previous_segment_database_count, header.synced_offset, header.database_count,
     )  # fmt: skip
     return (fixed + CHECKSUM_STRUCT.pack(zlib.crc32(fixed))).ljust(BLOCK_BYTES, b"\0") * 2
 
@@ -100,10 +100,10 @@ def list_segment_numbers(files: FileSystem, directory: Path) -> list[int]:
     return sorted(int(match[1], 16) for match in found if match is not None)
 
 
-class OpenSegment:
+class WritableSegment:
     """The segment that is being written. Only one thread may use it.
 
-    `required_sync_offset` is the end offset of the last record that requires an fsync.
+    `end_of_records_needing_fsync` is the end offset of the last record that requires an fsync.
     `synced_offset <= end_offset <= capacity_bytes` always holds, and there is always space for a sync mark after the
     last record.
     """
@@ -114,7 +114,7 @@ class OpenSegment:
         self._file_system, self._descriptor, self._database_ids = files, descriptor, databases
         self.header = header
         self.capacity_bytes = files.size(descriptor)
-        self.end_offset = self.synced_offset = self.required_sync_offset = header.synced_offset
+        self.end_offset = self.synced_offset = self.end_of_records_needing_fsync = header.synced_offset
         self._written_sync_mark_offset = self._durable_sync_mark_offset = header.synced_offset
         self._zero_filled_end_offset = min(
             self.end_offset + JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes
@@ -123,7 +123,7 @@ class OpenSegment:
     @property
     def needs_sync_mark(self) -> bool:
         """Whether some fsynced records lack a durable sync mark, a later record which proves that they were fsynced."""
-        return min(self.required_sync_offset, self.synced_offset) > self._durable_sync_mark_offset
+        return min(self.end_of_records_needing_fsync, self.synced_offset) > self._durable_sync_mark_offset
 
     @property
     def database_count(self) -> int:
@@ -132,7 +132,7 @@ class OpenSegment:
 
     def has_space_for(self, size: int) -> bool:
         """Return whether `size` bytes of records fit, together with the record that later marks them as fsynced."""
-        return self.end_offset + size + SYNCED.size_bytes <= self.capacity_bytes
+        return self.end_offset + size + SYNC_MARK_RECORD.size_bytes <= self.capacity_bytes
 
     def append(self, records: Sequence[RecordFields]) -> list[RecordLocation]:
         """Write records, which must fit, with one system call. After an error the segment must not be written to."""
@@ -150,7 +150,7 @@ class OpenSegment:
         self._zero_filled_end_offset = max(self._zero_filled_end_offset, encoder.end_offset + ahead)
         self.end_offset, self._written_sync_mark_offset = encoder.end_offset, self.synced_offset
         if any(one.kind not in RECORD_KINDS_WITHOUT_FSYNC for one in records):
-            self.required_sync_offset = self.end_offset
+            self.end_of_records_needing_fsync = self.end_offset
         return locations
 
     def sync(self) -> None:

@@ -25,13 +25,13 @@ MISSED_PINGS_UNTIL_SILENT: Final = 2
 
 A single miss is not enough, because a stall of this process can cause it.
 """
-MAX_UNANSWERED_PINGS: Final = 16
+UNANSWERED_PINGS_UNTIL_RECONNECT: Final = 16
 """Unanswered heartbeats after which the connection to a follower is closed and opened again."""
 FOLLOWER_LIST_REFRESH_SECONDS: Final = 10.0
 """Interval at which the primaries are asked which followers they use."""
-LOG_CHECK_INTERVAL_SECONDS: Final = 60.0
+MISSING_LOG_CHECK_INTERVAL_SECONDS: Final = 60.0
 """Interval at which a host asks a follower which databases' logs it lacks, or tries again to replace it."""
-PAUSE_BETWEEN_REPAIRS_SECONDS: Final = 0.02
+PAUSE_BETWEEN_LOG_REPAIRS_SECONDS: Final = 0.02
 """Pause between two primaries' starts of log repair on one follower, so that repairs do not delay queries."""
 
 PrimariesGetter = Callable[[], Iterable[Primary]]
@@ -78,15 +78,15 @@ class _FollowerHeartbeat:
     def __init__(self, host: ActorService, name: str, primaries: PrimariesGetter) -> None:
         self._follower_name, self._get_primaries = name, primaries
         self._last_response_at, self._missed_pings = boottime(), 0
-        self._next_log_check_at = -math.inf
+        self._next_missing_log_check_at = -math.inf
         self._link = ReconnectingActorLink(
             host,
             name,
-            on_up=lambda _: self._schedule_log_check(),
+            on_up=lambda _: self._schedule_missing_log_check(),
             on_down=lambda: None,
             handler=reject_request,
         )
-        self._tasks = host.spawn(self._send_heartbeats()), host.spawn(self._run_repair_loop())
+        self._tasks = host.spawn(self._send_heartbeats()), host.spawn(self._run_log_repair_loop())
 
     @property
     def is_silent(self) -> bool:
@@ -101,15 +101,15 @@ class _FollowerHeartbeat:
         for task in self._tasks:
             task.cancel()
 
-    def _schedule_log_check(self) -> None:
-        self._next_log_check_at = -math.inf
+    def _schedule_missing_log_check(self) -> None:
+        self._next_missing_log_check_at = -math.inf
 
     async def _send_heartbeats(self) -> None:
         while True:
             await asyncio.sleep(PING_INTERVAL_SECONDS)
             if await self._ping():
                 if self.is_silent:
-                    self._schedule_log_check()
+                    self._schedule_missing_log_check()
                     for replicator in _iter_replicators(self._get_primaries):
                         replicator.core.on_follower_responsive(self._follower_name)
                         if self._is_presumed_dead:  # a failed replacement is no problem any more
@@ -128,17 +128,19 @@ class _FollowerHeartbeat:
         try:
             await connection.ping(limits.PEER_UNRESPONSIVE_SECONDS)
         except Error:
-            if connection.pending_request_count >= MAX_UNANSWERED_PINGS:
+            if connection.pending_request_count >= UNANSWERED_PINGS_UNTIL_RECONNECT:
                 connection.close("the follower does not respond")
             return False
         return True
 
-    async def _run_repair_loop(self) -> None:
+    async def _run_log_repair_loop(self) -> None:
         while True:
             await asyncio.sleep(PING_INTERVAL_SECONDS)
-            if boottime() < self._next_log_check_at or (self.is_silent and not self._is_presumed_dead):
+            if boottime() < self._next_missing_log_check_at or (
+                self.is_silent and not self._is_presumed_dead
+            ):
                 continue
-            self._next_log_check_at = boottime() + LOG_CHECK_INTERVAL_SECONDS
+            self._next_missing_log_check_at = boottime() + MISSING_LOG_CHECK_INTERVAL_SECONDS
             if self.is_silent:
                 await self._request_replacement()
             else:
@@ -168,14 +170,14 @@ class _FollowerHeartbeat:
                 replicator.core.database_id in missing or replicator.has_pending_work_for(self._follower_name)
             ):
                 replicator.resume_replication()
-                await asyncio.sleep(PAUSE_BETWEEN_REPAIRS_SECONDS)
+                await asyncio.sleep(PAUSE_BETWEEN_LOG_REPAIRS_SECONDS)
 
     async def _request_replacement(self) -> None:
         for replicator, _ in self._replicators_using_follower():
             if self.is_silent:
                 replicator.core.on_follower_silent(self._follower_name, self._last_response_at)
                 replicator.request_membership_review()
-                await asyncio.sleep(PAUSE_BETWEEN_REPAIRS_SECONDS)
+                await asyncio.sleep(PAUSE_BETWEEN_LOG_REPAIRS_SECONDS)
 
     def _replicators_using_follower(self) -> list[tuple[Replicator, str]]:
         """Return the replicators that use this follower, each with the follower's incarnation in that database."""

@@ -22,7 +22,7 @@ GuestService = Primary | Replica
 class GuestState(enum.IntEnum):
     """The lifecycle states of a guest, in order. A restart creates a new `Guest` object."""
 
-    WAITING = enum.auto()
+    WAITING_TO_START = enum.auto()
     """The guest is assigned to the host, and has not started."""
     RUNNING = enum.auto()
     STOPPING = enum.auto()
@@ -49,7 +49,7 @@ class Guest:
             version,
             failures,
         )
-        self.state = GuestState.WAITING
+        self.state = GuestState.WAITING_TO_START
         self.service: GuestService | None = None
         self.started_at = 0.0
         self.started_or_stopped_event, self.stopped_event = asyncio.Event(), asyncio.Event()
@@ -93,7 +93,7 @@ class GuestEnvironment:
     """
 
     def __init__(self, host: ActorEnvironment, ended: Callable[[BaseException | None], None]) -> None:
-        self._host_environment, self._on_ended = host, ended
+        self._host_environment, self._on_guest_ended = host, ended
 
     @property
     def peers(self) -> PeerActorClient:
@@ -115,12 +115,12 @@ class GuestEnvironment:
 
     def request_exit(self) -> None:
         """Stop this guest. The host keeps running."""
-        self._on_ended(None)
+        self._on_guest_ended(None)
 
     def exit(self) -> None:
         """Stop this guest. The host's process does not exit."""
-        self._on_ended(None)
+        self._on_guest_ended(None)
 
     def crash(self, error: BaseException) -> None:
         """Stop this guest after a fault. It is fenced by the time this method returns."""
-        self._on_ended(error)
+        self._on_guest_ended(error)

@@ -22,14 +22,14 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import GuestConfig, HostAssignments, guest_name, registry_epoch_of
 
-MAX_ON_DEMAND_OPENS: Final = 16
+MAX_CONCURRENT_ON_DEMAND_STARTS: Final = 16
 """The most guests that a restarted host opens at a time for waiting clients."""
-MAX_BACKGROUND_OPENS: Final = 2
+MAX_CONCURRENT_BACKGROUND_STARTS: Final = 2
 """The most guests that a restarted host opens at a time while no client waits for them.
 
 They are opened without a client because cold storage may lack their last writes.
 """
-OPEN_SLOT_TIMEOUT_SECONDS: Final = 2.0
+GUEST_START_SLOT_TIMEOUT_SECONDS: Final = 2.0
 """Time after which a guest that is still opening no longer counts toward the limit on concurrent opens.
 
 Otherwise a guest that cannot open, for example without a quorum, would delay the others.
@@ -48,9 +48,9 @@ class GuestSupervisor:
     Invariant: at most one service of each name is open, because SQLite shares the locks of a file within a process.
 
     Attributes:
-        pending_sync_request_id: The number of the host's open request for a complete list of its guests, or 0.
-        stuck_actor_names: The names of the guests that cannot stop, because a thread still uses their files.
-        stopped_actor_count: The number of guests that have stopped.
+        pending_registry_sync_id: The number of the host's open request for a complete list of its guests, or 0.
+        stuck_guest_names: The names of the guests that cannot stop, because a thread still uses their files.
+        stopped_guest_count: The number of guests that have stopped.
     """
 
     def __init__(
@@ -58,115 +58,116 @@ class GuestSupervisor:
     ) -> None:
         self._host, self._process_context, self._notify_registry = host, hosting, needs_registry
         self._assigned_guests: dict[str, Guest] = {}
-        self._stopping_actors: dict[str, Guest] = {}
-        self._closed_guest_versions: OrderedDict[str, int] = OrderedDict()
+        self._stopping_guests: dict[str, Guest] = {}
+        self._closed_guest_assignment_versions: OrderedDict[str, int] = OrderedDict()
         self._max_ignored_assignment_version = 0
         self._on_demand_start_queue: dict[Guest, None] = {}
         self._background_start_queue: dict[Guest, None] = {}
         self._opening_guests: set[Guest] = set()
         self._restart_requests: dict[Guest, int] = {}
         self._stop_tasks: set[asyncio.Task[None]] = set()
-        self._sync_request_count = self.pending_sync_request_id = 1
-        self.stuck_actor_names: dict[str, None] = {}
-        self.stopped_actor_count = 0
+        self._registry_sync_request_count = self.pending_registry_sync_id = 1
+        self.stuck_guest_names: dict[str, None] = {}
+        self.stopped_guest_count = 0
 
     def __len__(self) -> int:
         return len(self._assigned_guests)
 
-    def running_services(self) -> Iterator[GuestService]:
+    def running_guests(self) -> Iterator[GuestService]:
         """Yield the `Primary` or `Replica` object of each running guest."""
         for guest in [*self._assigned_guests.values()]:
             if guest.state is GuestState.RUNNING and guest.service is not None:
                 yield guest.service
 
-    def find_running_service(self, name: str) -> GuestService | None:
+    def find_running_guest(self, name: str) -> GuestService | None:
         """Return the named primary or replica if it is running. If it is queued to start, give it priority."""
         guest = self._assigned_guests.get(name)
-        if guest is not None and guest.state is GuestState.WAITING:
+        if guest is not None and guest.state is GuestState.WAITING_TO_START:
             self._background_start_queue.pop(guest, None)
             self._on_demand_start_queue[guest] = None
             self._start_waiting_guests()
         return guest.service if guest is not None and guest.state is GuestState.RUNNING else None
 
-    async def wait_for_service(self, name: str) -> GuestService | None:
+    async def wait_for_running_guest(self, name: str) -> GuestService | None:
         """Return the named primary or replica, or None.
 
         Wait up to `ACTOR_CALL_TIMEOUT_SECONDS` if it has not started yet.
         """
         guest = self._assigned_guests.get(name)
-        if self.find_running_service(name) is None and guest is not None:
+        if self.find_running_guest(name) is None and guest is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
                     await guest.started_or_stopped_event.wait()
-        return self.find_running_service(name)
+        return self.find_running_guest(name)
 
     # Assignments
 
     async def apply_assignments(self, change: HostAssignments) -> None:
         """Apply the registry's assignments, and wait for closed guests to stop. Raise `Unreachable` if one is stuck."""
         if change.version > self._max_ignored_assignment_version:
-            self._open_and_close_actors(change)
+            self._open_and_close_guests(change)
         elif not change.is_complete_list:  # the change may be missing here if only its record was dropped
             self._request_registry_sync()
         for name in change.actors_to_close:
-            if (guest := self._stopping_actors.get(name)) is not None:
+            if (guest := self._stopping_guests.get(name)) is not None:
                 try:
                     await asyncio.wait_for(guest.stopped_event.wait(), limits.STUCK_SECONDS)
                 except TimeoutError:
                     raise Unreachable(name, "a statement of the database cannot be stopped") from None
 
-    def _open_and_close_actors(self, change: HostAssignments) -> None:
+    def _open_and_close_guests(self, change: HostAssignments) -> None:
         wanted = {guest_name(config): config for config in change.actors_to_open}
         unwanted = (
             [name for name in self._assigned_guests if name not in wanted] if change.is_complete_list else ()
         )
         for name in (*change.actors_to_close, *unwanted):
             if self._is_newer_assignment(name, change.version):
-                self._close_actor(name, change.version)
+                self._unassign_guest(name, change.version)
         for name, config in wanted.items():
             if self._is_newer_assignment(name, change.version):
-                self._open_actor(name, config, change)
+                self._assign_guest(name, config, change)
         if change.is_complete_list:
             self._max_ignored_assignment_version = change.version
-            if change.full_list_request_id == self.pending_sync_request_id:
-                self.pending_sync_request_id = 0
+            if change.full_list_request_id == self.pending_registry_sync_id:
+                self.pending_registry_sync_id = 0
         self._start_waiting_guests()
 
     def _is_newer_assignment(self, name: str, version: int) -> bool:
         guest = self._assigned_guests.get(name)
         return version > (
-            self._closed_guest_versions.get(name, 0) if guest is None else guest.assignment_version
+            self._closed_guest_assignment_versions.get(name, 0) if guest is None else guest.assignment_version
         )
 
-    def _close_actor(self, name: str, version: int) -> None:
+    def _unassign_guest(self, name: str, version: int) -> None:
         if (guest := self._assigned_guests.pop(name, None)) is not None:
-            self._stop_actor(guest)
-        self._closed_guest_versions[name] = version
-        self._closed_guest_versions.move_to_end(name)
-        if len(self._closed_guest_versions) > MAX_CLOSED_GUEST_RECORDS:
+            self._stop_guest(guest)
+        self._closed_guest_assignment_versions[name] = version
+        self._closed_guest_assignment_versions.move_to_end(name)
+        if len(self._closed_guest_assignment_versions) > MAX_CLOSED_GUEST_RECORDS:
             self._max_ignored_assignment_version = max(
-                self._max_ignored_assignment_version, self._closed_guest_versions.popitem(last=False)[1]
+                self._max_ignored_assignment_version,
+                self._closed_guest_assignment_versions.popitem(last=False)[1],
             )
 
-    def _open_actor(self, name: str, config: GuestConfig, change: HostAssignments) -> None:
+    def _assign_guest(self, name: str, config: GuestConfig, change: HostAssignments) -> None:
         known, failures = self._assigned_guests.get(name), 0
         if known is not None and known.config.database_id == config.database_id:
             if not self._needs_restart(known, change):
                 known.assignment_version = change.version
-                if known.state is GuestState.WAITING:
+                if known.state is GuestState.WAITING_TO_START:
                     known.config = config
                 return
             failures = known.consecutive_failures
         if known is not None:
-            self._stop_actor(known)
-        self._closed_guest_versions.pop(name, None)
+            self._stop_guest(known)
+        self._closed_guest_assignment_versions.pop(name, None)
         guest = self._assigned_guests[name] = Guest(config, change.version, failures)
         if change.is_complete_list:
             (self._background_start_queue if known is None else self._on_demand_start_queue)[guest] = None
-        elif name in self._stopping_actors:
+        elif name in self._stopping_guests:
             self._on_demand_start_queue[guest] = None
         else:  # the registry limits how many databases wake at a time
-            self._start_actor(guest)
+            self._start_guest(guest)
 
     def _needs_restart(self, guest: Guest, change: HostAssignments) -> bool:
         # A primary stops serving for its hibernation. Only a message about this very guest revokes that, or a new
@@ -183,43 +184,45 @@ class GuestSupervisor:
         return guest in self._restart_requests or (guest.service is not None and guest.service.is_fenced)
 
     def _request_registry_sync(self) -> int:
-        self._sync_request_count = self.pending_sync_request_id = self._sync_request_count + 1
+        self._registry_sync_request_count = self.pending_registry_sync_id = (
+            self._registry_sync_request_count + 1
+        )
         self._notify_registry()
-        return self.pending_sync_request_id
+        return self.pending_registry_sync_id
 
     # Starting
 
     def _start_waiting_guests(self) -> None:
         for queue, limit in (
-            (self._on_demand_start_queue, MAX_ON_DEMAND_OPENS),
-            (self._background_start_queue, MAX_BACKGROUND_OPENS),
+            (self._on_demand_start_queue, MAX_CONCURRENT_ON_DEMAND_STARTS),
+            (self._background_start_queue, MAX_CONCURRENT_BACKGROUND_STARTS),
         ):
             while len(self._opening_guests) < limit:
-                guest = next((one for one in queue if one.name not in self._stopping_actors), None)
+                guest = next((one for one in queue if one.name not in self._stopping_guests), None)
                 if guest is None:
                     break
                 del queue[guest]
-                self._start_actor(guest)
+                self._start_guest(guest)
 
-    def _start_actor(self, guest: Guest) -> None:
+    def _start_guest(self, guest: Guest) -> None:
         guest.started_at = boottime()
         self._opening_guests.add(guest)
         self._host.spawn(
-            self._wait_until_actor_is_open(
-                guest, guest.start(self._host, self._process_context, self._on_actor_ended)
+            self._wait_until_guest_is_open(
+                guest, guest.start(self._host, self._process_context, self._on_guest_ended)
             )
         )
 
-    async def _wait_until_actor_is_open(self, guest: Guest, service: GuestService) -> None:
+    async def _wait_until_guest_is_open(self, guest: Guest, service: GuestService) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(OPEN_SLOT_TIMEOUT_SECONDS):
+            async with asyncio.timeout(GUEST_START_SLOT_TIMEOUT_SECONDS):
                 await service.up()
         self._opening_guests.discard(guest)
         self._start_waiting_guests()
 
     # Stopping
 
-    def _on_actor_ended(self, guest: Guest, error: BaseException | None) -> None:
+    def _on_guest_ended(self, guest: Guest, error: BaseException | None) -> None:
         """Stop a guest that has crashed or exited, and schedule a request to restart it.
 
         Ignore a late call from an earlier guest with the same name.
@@ -227,8 +230,8 @@ class GuestSupervisor:
         if guest.state is not GuestState.RUNNING:
             return
         if error is not None:
-            log.write_failure(guest.name, error)
-        self._stop_actor(guest)
+            log.log_guest_failure(guest.name, error)
+        self._stop_guest(guest)
         if boottime() - guest.started_at > RESTART_BACKOFF_RESET_SECONDS:
             guest.consecutive_failures = 0
         delay = RESTART_BACKOFF.delay_seconds(guest.consecutive_failures, machine.current_machine.random())
@@ -241,47 +244,47 @@ class GuestSupervisor:
         if self._assigned_guests.get(guest.name) is guest:
             self._restart_requests[guest] = self._request_registry_sync()
 
-    def _stop_actor(self, guest: Guest) -> None:
+    def _stop_guest(self, guest: Guest) -> None:
         for queue in (self._on_demand_start_queue, self._background_start_queue, self._restart_requests):
             queue.pop(guest, None)
         if guest.state >= GuestState.STOPPING:
             return
         if guest.state is GuestState.RUNNING:
-            self._stopping_actors[guest.name] = guest
+            self._stopping_guests[guest.name] = guest
         try:
             guest.fence()
         except Exception as error:  # noqa: BLE001 - a service that may still respond must not outlive this call
             self._host.environment.crash(error)
-        task = asyncio.get_running_loop().create_task(self._finish_stopping_actor(guest))
+        task = asyncio.get_running_loop().create_task(self._finish_stopping_guest(guest))
         self._stop_tasks.add(task)
         task.add_done_callback(self._stop_tasks.discard)
 
-    async def _finish_stopping_actor(self, guest: Guest) -> None:
-        overdue = asyncio.get_running_loop().call_later(limits.STUCK_SECONDS, self._report_stuck_actor, guest)
+    async def _finish_stopping_guest(self, guest: Guest) -> None:
+        overdue = asyncio.get_running_loop().call_later(limits.STUCK_SECONDS, self._report_stuck_guest, guest)
         try:
             await guest.stop()
         except Error:  # a thread still uses the files, so the directory stays locked
-            self._report_stuck_actor(guest)
+            self._report_stuck_guest(guest)
         except Exception as error:  # noqa: BLE001 - a bug has left the files in an unknown state
             self._host.environment.crash(error)
         else:
-            self.stopped_actor_count += 1
-            if self._stopping_actors.get(guest.name) is guest:
-                del self._stopping_actors[guest.name]
-                self.stuck_actor_names.pop(guest.name, None)
+            self.stopped_guest_count += 1
+            if self._stopping_guests.get(guest.name) is guest:
+                del self._stopping_guests[guest.name]
+                self.stuck_guest_names.pop(guest.name, None)
             self._start_waiting_guests()
         finally:
             overdue.cancel()
 
-    def _report_stuck_actor(self, guest: Guest) -> None:
-        self.stuck_actor_names[guest.name] = None
+    def _report_stuck_guest(self, guest: Guest) -> None:
+        self.stuck_guest_names[guest.name] = None
         self._notify_registry()
 
     def fence(self) -> None:
         """Fence every guest, and ignore all further assignments."""
         self._max_ignored_assignment_version = 1 << 62
         for name in [*self._assigned_guests]:
-            self._stop_actor(self._assigned_guests.pop(name))
+            self._stop_guest(self._assigned_guests.pop(name))
 
     async def stop(self) -> None:
         """Stop every guest. A guest whose statement cannot be interrupted keeps the lock on its directory."""

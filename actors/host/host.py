@@ -55,17 +55,17 @@ class Host(ActorService):
             1, min(settings.config.host_capacity, descriptors // FILE_DESCRIPTORS_PER_GUEST)
         )
         self._process_context = ProcessContext.for_host(self)
-        self._report_due_event = asyncio.Event()
-        self.guests = GuestSupervisor(self, self._process_context, self._report_due_event.set)
+        self._registry_report_due_event = asyncio.Event()
+        self.guests = GuestSupervisor(self, self._process_context, self._registry_report_due_event.set)
         self._follower_monitor = FollowerMonitor(self, self._running_primaries)
-        self._load_sampler, self._bookmark_reporter, self._actor_monitor = (
+        self._load_sampler, self._bookmark_reporter, self._guest_monitor = (
             LoadSampler(),
             BookmarkReporter(),
             GuestMonitor(),
         )
-        self._report_due_event.set()
+        self._registry_report_due_event.set()
         self.spawn(self._follower_monitor.run())
-        self.spawn(self._check_guests())
+        self.spawn(self._check_guests_periodically())
         self.spawn(self._release_memory_periodically())
 
     async def assign(self, change: HostAssignments) -> None:
@@ -80,14 +80,14 @@ class Host(ActorService):
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._report_due_event.wait()
-        self._report_due_event.clear()
+                await self._registry_report_due_event.wait()
+        self._registry_report_due_event.clear()
         guests = self.guests
-        idle, busy = self._load_sampler.sample(guests.running_services(), frozenset(kept))
+        idle, busy = self._load_sampler.sample(guests.running_guests(), frozenset(kept))
         return HostReport(
-            self._current_capacity(),
-            guests.pending_sync_request_id,
-            tuple(guests.stuck_actor_names),
+            self._current_guest_capacity(),
+            guests.pending_registry_sync_id,
+            tuple(guests.stuck_guest_names),
             idle,
             busy,
             self._follower_monitor.silent_followers,
@@ -98,19 +98,19 @@ class Host(ActorService):
 
         `source` and `version` come from the response to that call.
         """
-        return self._bookmark_reporter.changes_since(source, version, self.guests.running_services())
+        return self._bookmark_reporter.changes_since(source, version, self.guests.running_guests())
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:
         """Call a method of the named guest, as Ray would call it on a dedicated actor.
 
         Return `GuestMissing` if that guest does not run in this host.
         """
-        service = await self.guests.wait_for_service(actor)
+        service = await self.guests.wait_for_running_guest(actor)
         return GuestMissing() if service is None else await getattr(service, method)(*arguments)
 
     def find_guest(self, actor: str) -> ActorService | None:
         """Return the running primary or replica with this name, or None."""
-        return self.guests.find_running_service(actor)
+        return self.guests.find_running_guest(actor)
 
     async def status(self) -> ActorStatus:
         """Return the host's state with the totals and problems of its guests."""
@@ -125,17 +125,15 @@ class Host(ActorService):
             problems=self.listen_port_errors(),
             work=msgspec.structs.replace(self.query_responder.query_totals),
         )
-        return self._actor_monitor.summarize_host_status(own)
+        return self._guest_monitor.summarize_host_status(own)
 
-    async def busiest_actor_statuses(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
+    async def busiest_guest_statuses(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
         """Return the status of the busiest guests that match `pattern`, and of those of the named databases."""
-        return await self._actor_monitor.busiest_actor_statuses(
-            self.guests.running_services(), pattern, names
-        )
+        return await self._guest_monitor.busiest_guest_statuses(self.guests.running_guests(), pattern, names)
 
     async def queries(self) -> list[QueryInFlight]:
         """Return the queries in progress of all guests."""
-        return [query for guest in self.guests.running_services() for query in await guest.queries()]
+        return [query for guest in self.guests.running_guests() for query in await guest.queries()]
 
     async def flush(self) -> dict[str, str]:
         """Upload the committed writes of all running primaries. Return the reasons for failures, by guest."""
@@ -152,23 +150,23 @@ class Host(ActorService):
         await super().stop()
         await self._process_context.stop()
 
-    def _current_capacity(self) -> int:
+    def _current_guest_capacity(self) -> int:
         """Return how many guests the host can hold.
 
         The number is reduced while the guests' buffers exceed their budget, so that idle guests hibernate.
         """
-        buffer_bytes = sum(one.memory_bytes for one in self.guests.running_services())
+        buffer_bytes = sum(one.memory_bytes for one in self.guests.running_guests())
         if buffer_bytes <= GUEST_BUFFER_BUDGET_BYTES:
             return self._max_guests
         return max(1, min(self._max_guests, len(self.guests) * GUEST_BUFFER_BUDGET_BYTES // buffer_bytes))
 
     def _running_primaries(self) -> Iterator[Primary]:
-        return (one for one in self.guests.running_services() if isinstance(one, Primary))
+        return (one for one in self.guests.running_guests() if isinstance(one, Primary))
 
-    async def _check_guests(self) -> None:
+    async def _check_guests_periodically(self) -> None:
         while True:
             await asyncio.sleep(limits.METRICS_SECONDS)
-            await self._actor_monitor.check_due_actors(self.guests.running_services())
+            await self._guest_monitor.refresh_due_guest_statuses(self.guests.running_guests())
 
     async def _release_memory_periodically(self) -> None:
         """Periodically return the memory of closed guests to the operating system.
@@ -178,6 +176,6 @@ class Host(ActorService):
         closed = 0
         while True:
             await asyncio.sleep(_MEMORY_RELEASE_INTERVAL_SECONDS)
-            if closed != self.guests.stopped_actor_count:
-                closed = self.guests.stopped_actor_count
+            if closed != self.guests.stopped_guest_count:
+                closed = self.guests.stopped_guest_count
                 await threads.run_in_thread(machine.current_machine.release_memory)

@@ -16,7 +16,7 @@ MAX_REPORTED_IDLE_GUESTS: Final = 64
 """The most idle guests that a host lists in `HostReport.idle_actors`."""
 MAX_REPORTED_BUSY_GUESTS: Final = 8
 """The most busy guests that a host lists in `HostReport.busy_actors`."""
-_MIN_RATE_WINDOW_SECONDS: Final = 0.5
+_MIN_QUERY_RATE_WINDOW_SECONDS: Final = 0.5
 """The shortest period over which a guest's queries per second are measured."""
 
 GuestRanking = tuple[tuple[str, float], ...]
@@ -29,7 +29,7 @@ class LoadSampler:
     def __init__(self) -> None:
         self._last_sampled_at = boottime()
         self._query_counts: dict[str, int] = {}
-        self._busiest_actors: GuestRanking = ()
+        self._busiest_guests: GuestRanking = ()
 
     def sample(
         self, services: Iterable[GuestService], kept: Container[str]
@@ -39,10 +39,10 @@ class LoadSampler:
         idle = (
             (one.name, seconds)
             for one in running
-            if one.name not in kept and (seconds := one.idleness.idle_seconds) > 0
+            if one.name not in kept and (seconds := one.idle_timer.idle_seconds) > 0
         )
         seconds_passed = boottime() - self._last_sampled_at
-        if seconds_passed >= _MIN_RATE_WINDOW_SECONDS:
+        if seconds_passed >= _MIN_QUERY_RATE_WINDOW_SECONDS:
             before, self._query_counts = (
                 self._query_counts,
                 {one.name: one.query_responder.query_totals.queries for one in running},
@@ -52,11 +52,11 @@ class LoadSampler:
                 for name, count in self._query_counts.items()
                 if (added := count - before.get(name, 0)) > 0
             )
-            self._busiest_actors, self._last_sampled_at = (
+            self._busiest_guests, self._last_sampled_at = (
                 _top_guests(MAX_REPORTED_BUSY_GUESTS, rates),
                 boottime(),
             )
-        return _top_guests(MAX_REPORTED_IDLE_GUESTS, idle), self._busiest_actors
+        return _top_guests(MAX_REPORTED_IDLE_GUESTS, idle), self._busiest_guests
 
 
 def _top_guests(count: int, pairs: Iterable[tuple[str, float]]) -> GuestRanking:

@@ -15,7 +15,7 @@ from raylite.policies.patterns import matches_pattern
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of_actor
 
-_IDLE_GUESTS_PER_CHECK: Final = 20
+_IDLE_GUESTS_PER_STATUS_CHECK: Final = 20
 """The number of idle, healthy guests whose status each periodic check reads, in round-robin order."""
 _MAX_LISTED_PROBLEMS: Final = 5
 _EMPTY_STATUS: Final = ActorStatus("", "", "", 0, "")
@@ -35,7 +35,7 @@ class GuestMonitor:
         self._recent_query_counts: dict[GuestService, int] = {}
         self._max_replica_lag_ms = 0.0
 
-    def _statuses_excluding_new_actors(self) -> list[ActorStatus]:
+    def _statuses_excluding_new_guests(self) -> list[ActorStatus]:
         """Return the last status of each guest that was checked more than once.
 
         Guests that have just started are left out, because a busy host always has some.
@@ -45,7 +45,7 @@ class GuestMonitor:
     def summarize_host_status(self, host: ActorStatus) -> ActorStatus:
         """Return the host's status with its guests' problems, total sizes, largest lag and weakest quorum added."""
         guests = self._last_statuses.values()
-        primaries = (one for one in self._statuses_excluding_new_actors() if one.needed)
+        primaries = (one for one in self._statuses_excluding_new_guests() if one.needed)
         weakest = min(primaries, key=lambda one: one.answering - one.needed, default=host)
         return msgspec.structs.replace(
             host,
@@ -59,7 +59,7 @@ class GuestMonitor:
             verified_seconds=max((one.verified_seconds or 0.0 for one in guests), default=0.0),
         )
 
-    async def busiest_actor_statuses(
+    async def busiest_guest_statuses(
         self, services: Iterable[GuestService], pattern: str, names: Collection[str]
     ) -> list[ActorStatus]:
         """Return the status of the busiest guests whose databases match `pattern`, and of the databases in `names`."""
@@ -67,19 +67,19 @@ class GuestMonitor:
         def rank(one: GuestService) -> tuple[int, float]:
             last = self._last_statuses.get(one)
             since_check = one.query_responder.query_totals.queries - (last.work.queries if last else 0)
-            return self._recent_query_counts.get(one, 0) + since_check, -one.idleness.idle_seconds
+            return self._recent_query_counts.get(one, 0) + since_check, -one.idle_timer.idle_seconds
 
         running = [*services]
         matching = (one for one in running if matches_pattern(database_of_actor(one.name), pattern))
         chosen = heapq.nlargest(MAX_LISTED_BUSIEST_GUESTS, matching, key=rank)
         chosen += [one for one in running if database_of_actor(one.name) in names]
-        return [await _copy_actor_status(one) for one in dict.fromkeys(chosen)]
+        return [await _copy_guest_status(one) for one in dict.fromkeys(chosen)]
 
     @property
     def problems(self) -> tuple[str, ...]:
         """The guests' problems at the last status check. A problem that several guests have appears once."""
         guests_of: dict[str, list[str]] = {}
-        for status in self._statuses_excluding_new_actors():
+        for status in self._statuses_excluding_new_guests():
             for problem in status.problems:
                 guests_of.setdefault(problem, []).append(status.actor)
         lines = [
@@ -90,24 +90,24 @@ class GuestMonitor:
         more = [f"{hidden:,} more problems of databases in this host are in the node's log"]
         return (*lines[:_MAX_LISTED_PROBLEMS], *(more if hidden > 0 else ()))
 
-    async def check_due_actors(self, services: Iterable[GuestService]) -> None:
+    async def refresh_due_guest_statuses(self, services: Iterable[GuestService]) -> None:
         """Check the status of the guests that are due, and log what has changed."""
         running = dict.fromkeys(one for one in services if not one.is_fenced)
         self._last_statuses = {one: status for one, status in self._last_statuses.items() if one in running}
-        due = dict.fromkeys([*self._last_statuses][:_IDLE_GUESTS_PER_CHECK])
+        due = dict.fromkeys([*self._last_statuses][:_IDLE_GUESTS_PER_STATUS_CHECK])
         for one in running:
             last = self._last_statuses.get(one)
             if (
                 last is None
                 or one in self._new_guests
                 or last.problems
-                or one.idleness.idle_seconds < 2 * limits.METRICS_SECONDS
+                or one.idle_timer.idle_seconds < 2 * limits.METRICS_SECONDS
             ):
                 due[one] = None
         new, self._new_guests = self._new_guests, {one for one in due if one not in self._last_statuses}
         self._recent_query_counts, self._max_replica_lag_ms = {}, 0.0
         for one in due:
-            status = await _copy_actor_status(one)
+            status = await _copy_guest_status(one)
             before = self._last_statuses.pop(one, _EMPTY_STATUS)
             self._last_statuses[one] = status
             self._recent_query_counts[one] = status.work.queries - before.work.queries
@@ -118,7 +118,7 @@ class GuestMonitor:
                     log.write_event(event)
 
 
-async def _copy_actor_status(guest: GuestService) -> ActorStatus:
+async def _copy_guest_status(guest: GuestService) -> ActorStatus:
     """Return a guest's status with a copy of its counters, which would otherwise keep changing."""
     status = await guest.status()
     return msgspec.structs.replace(status, work=msgspec.structs.replace(status.work))

@@ -14,7 +14,7 @@ from raylite.policies.backoff import Backoff
 
 RESTART_BACKOFF: Final = Backoff(0.1, 10.0)
 """Delays of the restarts of an actor that keeps failing."""
-FAILURE_RESET_SECONDS: Final = 30.0
+BACKOFF_RESET_SECONDS: Final = 30.0
 """Time without a failure after which an actor's earlier failures are forgotten."""
 
 
@@ -33,7 +33,7 @@ class RestartScheduler:
         self._recent_failures_by_actor = {
             one: last
             for one, last in self._recent_failures_by_actor.items()
-            if now - last[1] < FAILURE_RESET_SECONDS
+            if now - last[1] < BACKOFF_RESET_SECONDS
         }
         earlier, _ = self._recent_failures_by_actor.get(name, (0, now))
         self._recent_failures_by_actor[name] = earlier + 1, now

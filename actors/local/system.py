@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raylite.actors.cold.recovery import recovered_log_base
+from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.host.host import Host
@@ -124,10 +124,11 @@ class LocalSystem:
         await asyncio.gather(
             *(self.call_process(name, "endpoint") for name in names)
         )  # waits until their journals are open
-        members = self._data_directory.registry_members() or await self._choose_first_registry_members(
-            record, names
+        members = (
+            self._data_directory.read_first_registry_members()
+            or await self._choose_first_registry_members(record, names)
         )
-        base = recovered_log_base(record.rebuilt, members) if record.rebuilt else None
+        base = log_start_after_recovery(record.rebuilt, members) if record.rebuilt else None
         answers = [
             await self._call_follower(
                 one.follower, m.Bootstrap(record.registry_id, one.incarnation, members, base)
@@ -158,7 +159,7 @@ class LocalSystem:
         members = Members(
             tuple(Member(name, one.incarnation) for name, one in named if isinstance(one, m.Joined))
         )
-        self._data_directory.set_registry_members(members)
+        self._data_directory.store_first_registry_members(members)
         return members
 
     async def _call_follower(self, follower: str, message: m.FollowerRequest) -> object:
@@ -186,7 +187,7 @@ class LocalSystem:
         if name in self._actors_by_name:
             await self._remove_and_fence_actor(name).stop()
 
-    def stop_calling_actor(self, name: str, environment: _LocalActorEnvironment) -> None:
+    def stop_actor_instance(self, name: str, environment: _LocalActorEnvironment) -> None:
         """Stop an actor at its own request. A newer instance with the same name keeps running.
 
         The environment object identifies the instance that made the request.
@@ -308,10 +309,10 @@ class _LocalActorEnvironment:
         """Do nothing, because metrics are exported through Ray, which a local system does not use."""
 
     def request_exit(self) -> None:
-        self._system.stop_calling_actor(self._actor_name, self)
+        self._system.stop_actor_instance(self._actor_name, self)
 
     def exit(self) -> None:
-        self._system.stop_calling_actor(self._actor_name, self)
+        self._system.stop_actor_instance(self._actor_name, self)
 
     def crash(self, error: BaseException) -> None:
         self._system.crash_and_restart_actor(self._actor_name, self, error)
@@ -390,7 +391,7 @@ class _LocalCluster:
 
     async def routing_table_version(self) -> int:
         return await self.actor_proxy(
-            Routing, ROUTING_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_SECONDS
+            Routing, ROUTING_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         ).published()
 
     async def replace_routing_actor(self) -> None:

@@ -32,14 +32,14 @@ PIPE_POLL_SECONDS: Final = 0.02
 """The longest time for which the parent blocks in one send or receive, before it can check for a timeout."""
 PARENT_WATCH_THREAD_NAME: Final = "raylite"
 """The name of the thread with which a child watches its parent."""
-_PARENT_CHECK_SECONDS: Final = 0.25
+_PARENT_ALIVE_POLL_SECONDS: Final = 0.25
 """The interval at which a child checks that its parent is alive. A thread that holds the GIL can delay the check."""
-_KILL_ALARM_GRACE_SECONDS: Final = 2.0
+_SIGALRM_AFTER_DEADLINE_SECONDS: Final = 2.0
 """How long after its deadline SIGALRM kills a child process, in case the parent is paused or gone."""
 _REAP_TIMEOUT_SECONDS: Final = 1.0
 """Maximum wait for a killed child. A process that is blocked on a disk cannot exit until the disk responds."""
-_DEFAULT_RECEIVE_BYTES: Final = 64 << 10
-_LARGE_RECEIVE_BYTES: Final = 1 << 20
+_DEFAULT_PIPE_READ_BYTES: Final = 64 << 10
+_LARGE_MESSAGE_READ_BYTES: Final = 1 << 20
 """The maximum size of one read from the pipe, once the message is known to be large."""
 _LENGTH_PREFIX: Final = struct.Struct("<Q")
 
@@ -84,13 +84,13 @@ class MessageCodec(Generic[M]):
 
     Attributes:
         max_message_bytes: The size of the largest message that this end accepts.
-        description_in_size_error: How an error describes a larger message.
+        oversized_message_description: How an error describes a larger message.
     """
 
     encoder: msgspec.msgpack.Encoder
     decoder: msgspec.msgpack.Decoder[M]
     max_message_bytes: int = sys.maxsize
-    description_in_size_error: str = "a message"
+    oversized_message_description: str = "a message"
 
 
 class MessageChannel(Generic[M]):
@@ -118,7 +118,7 @@ class MessageChannel(Generic[M]):
 
     def receive(self, check: Callable[[], None] | None = None) -> M:
         """Return the next message. Raise `ValueError` if it is invalid, and `LimitExceeded` if it is too large."""
-        received, codec, wanted = self._receive_buffer, self._codec, _DEFAULT_RECEIVE_BYTES
+        received, codec, wanted = self._receive_buffer, self._codec, _DEFAULT_PIPE_READ_BYTES
         if not received:
             received += self._pipe.receive(wanted)
         while True:
@@ -126,13 +126,13 @@ class MessageChannel(Generic[M]):
                 (size,) = _LENGTH_PREFIX.unpack_from(received)
                 if size > codec.max_message_bytes:
                     raise LimitExceeded(
-                        codec.description_in_size_error, size, codec.max_message_bytes, "bytes"
+                        codec.oversized_message_description, size, codec.max_message_bytes, "bytes"
                     )
                 if len(received) >= (end := _LENGTH_PREFIX.size + size):
                     message = codec.decoder.decode(memoryview(received)[_LENGTH_PREFIX.size : end])
                     del received[:end]
                     return message
-                wanted = min(end - len(received), _LARGE_RECEIVE_BYTES)
+                wanted = min(end - len(received), _LARGE_MESSAGE_READ_BYTES)
             if check is not None:
                 check()
             received += self._pipe.receive(wanted)
@@ -266,7 +266,7 @@ class PipeToParent:
 
 def set_kill_alarm(seconds: float) -> None:
     """Set a SIGALRM timer that kills this child process shortly after `seconds`. `clear_kill_alarm` cancels it."""
-    signal.setitimer(signal.ITIMER_REAL, max(0.0, seconds) + _KILL_ALARM_GRACE_SECONDS)
+    signal.setitimer(signal.ITIMER_REAL, max(0.0, seconds) + _SIGALRM_AFTER_DEADLINE_SECONDS)
 
 
 def clear_kill_alarm() -> None:
@@ -285,5 +285,5 @@ def _exit_with_parent(parent_pid: int) -> NoReturn:
     # End of file on the socket is not enough: the child may be busy, and a fork of the parent can keep the socket open.
     # This thread also runs during a long SQLite step, because APSW releases the GIL.
     while os.getppid() == parent_pid:
-        time.sleep(_PARENT_CHECK_SECONDS)
+        time.sleep(_PARENT_ALIVE_POLL_SECONDS)
     exit_child()

@@ -79,11 +79,11 @@ class DaemonExecutor(Executor):
                 worker.join()
 
     def _run_worker_loop(self) -> None:
-        while (call := self._next_call()) is not None:
+        while (call := self._wait_for_next_call()) is not None:
             self._run_call(*call)
             del call  # an idle thread must not keep the arguments and the result alive
 
-    def _next_call(self) -> tuple[Future[Any], Callable[[], Any]] | None:
+    def _wait_for_next_call(self) -> tuple[Future[Any], Callable[[], Any]] | None:
         """Wait for the next queued call and return it. Return None if this thread should exit."""
         while True:
             try:

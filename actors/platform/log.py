@@ -26,10 +26,10 @@ from raylite.policies.errors import Error
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of_actor
 
-FILE_NAME: Final = "raylite.jsonl"
-AUDIT_OUTCOME_DONE: Final = "done"
+LOG_FILE_NAME: Final = "raylite.jsonl"
+AUDIT_OUTCOME_SUCCEEDED: Final = "done"
 """The outcome of an administrative action that succeeded."""
-_NUMBER_PATTERN: Final = re.compile(r"(?<![\w:.-])\d[\d.,]*")
+_NUMBER_IN_MESSAGE_PATTERN: Final = re.compile(r"(?<![\w:.-])\d[\d.,]*")
 _ROOT_LOGGER: Final = logging.getLogger("raylite")
 _AUDIT_LOGGER: Final = logging.getLogger("raylite.audit")
 _EVENT_LOGGER: Final = logging.getLogger("raylite.events")
@@ -45,7 +45,7 @@ class AuditRecord(msgspec.Struct, frozen=True):
         who: The name of the token's holder. It is "" for a caller inside the Ray cluster, or an unknown one.
         what: The action.
         database: The database as the caller named it, or the token's name for an action on a token.
-        outcome: `AUDIT_OUTCOME_DONE`, or why the action failed.
+        outcome: `AUDIT_OUTCOME_SUCCEEDED`, or why the action failed.
     """
 
     who: str
@@ -82,7 +82,7 @@ def write_event(event: Event) -> None:
     _EVENT_LOGGER.log(level, msgspec.json.encode(event).decode())
 
 
-def write_failure(actor: str, error: BaseException) -> None:
+def log_guest_failure(actor: str, error: BaseException) -> None:
     """Log the exception that stopped a primary or replica inside a shared host process.
 
     The traceback is included unless the exception is a raylite error.
@@ -102,24 +102,24 @@ def status_change_events(before: ActorStatus, now: ActorStatus) -> Iterator[Even
     """
     if (before.state, before.epoch) != (now.state, now.epoch):
         yield _make_event("state", now.state, now)
-    for problem in _problems_not_in(now.problems, before.problems):
+    for problem in _subtract_status_problems(now.problems, before.problems):
         yield _make_event("problem", problem, now)
-    for problem in _problems_not_in(before.problems, now.problems):
+    for problem in _subtract_status_problems(before.problems, now.problems):
         yield _make_event("solved", problem, now)
 
 
-def _problems_not_in(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
+def _subtract_status_problems(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
     """Return an actor's problem messages that are not among `others`.
 
     Problems that differ only in their numbers count as equal.
     """
-    known = {_strip_numbers(one) for one in others}
-    return [one for one in problems if _strip_numbers(one) not in known]
+    known = {_strip_numbers_from_message(one) for one in others}
+    return [one for one in problems if _strip_numbers_from_message(one) not in known]
 
 
-def _strip_numbers(problem: str) -> str:
+def _strip_numbers_from_message(problem: str) -> str:
     """Return a problem's message with its numbers removed, except for numbers that are part of a name."""
-    return _NUMBER_PATTERN.sub("", problem)
+    return _NUMBER_IN_MESSAGE_PATTERN.sub("", problem)
 
 
 def _make_event(event: str, text: str, status: ActorStatus) -> Event:
@@ -145,12 +145,12 @@ def start_logging(folder: Path, actor: str) -> None:
     queued.setFormatter(_JsonFormatter(actor))
     _ROOT_LOGGER.addHandler(queued)
     _queue_listeners.append(
-        QueueListener(waiting, _SharedFileHandler(folder / FILE_NAME, delay=True), stderr)
+        QueueListener(waiting, _SharedFileHandler(folder / LOG_FILE_NAME, delay=True), stderr)
     )
     _queue_listeners[0].start()
 
 
-def close(seconds: float) -> None:
+def flush_log_before_exit(seconds: float) -> None:
     """Wait up to `seconds` for the last lines to be written. Call this before the process exits."""
     for one in _queue_listeners:
         ending = threading.Thread(target=one.stop, daemon=True)

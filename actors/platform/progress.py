@@ -13,7 +13,7 @@ from raylite.actors.platform import machine
 
 LOOP_STALL_SECONDS: Final = 1.5
 """How long an event loop must go without running to count as hung."""
-_LOOP_WAKEUP_SECONDS: Final = 0.5
+_EVENT_LOOP_WAKEUP_INTERVAL_SECONDS: Final = 0.5
 _STALL_CHECK_SAMPLE_COUNT: Final = 15
 _LOOP_THREAD_NAME: Final = "loop"
 
@@ -25,7 +25,7 @@ class EventLoopHealth(NamedTuple):
     cpu_seconds: float = 0.0
 
 
-def make_loop_observable() -> None:
+def enable_loop_stall_detection() -> None:
     """Let other processes detect with `observe_event_loop` whether the running event loop hangs.
 
     This names the loop's thread and wakes it periodically, for as long as the loop lives.
@@ -34,7 +34,7 @@ def make_loop_observable() -> None:
     machine.current_machine.name_thread(_LOOP_THREAD_NAME)
 
     def tick() -> None:
-        loop.call_later(_LOOP_WAKEUP_SECONDS, tick)
+        loop.call_later(_EVENT_LOOP_WAKEUP_INTERVAL_SECONDS, tick)
 
     tick()
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 
 
-class SharedShutdown:
+class RunOnceShutdown:
     """Runs a service's shutdown once for all callers. Cancelling a caller does not interrupt the shutdown."""
 
     def __init__(self) -> None:

@@ -111,7 +111,7 @@ class RegistryMethods(Protocol):
     async def locate(self, actor: str, /) -> str:
         """Return the host of a primary or replica, or "" if it is not hosted."""
 
-    async def locate_all(self, actors: Sequence[str], /) -> list[str]:
+    async def locate_hosts_of_actors(self, actors: Sequence[str], /) -> list[str]:
         """Return the host of each primary or replica, or "" for one that is not hosted."""
 
     async def overview(self) -> SystemOverview:
@@ -172,7 +172,7 @@ class RegistryMethods(Protocol):
     async def undrain(self, node: str, /) -> None:
         """Let raylite use a drained node again."""
 
-    async def expand_to_more_nodes(self) -> list[str]:
+    async def expand_followers_to_more_nodes(self) -> list[str]:
         """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers."""
 
     async def find_colocated_followers(self) -> dict[str, tuple[str, ...]]:
@@ -202,7 +202,7 @@ class InternalRegistryMethods(Protocol):
         The members are a hint, and do not define a quorum.
         """
 
-    async def former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
+    async def find_former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
         """Return the ids, among `database_ids`, of the databases that certainly no longer have the follower as a
         member.
         """

@@ -166,7 +166,7 @@ class ReplicaReader(Protocol):
         """Whether the file is open, and its replica was running a moment ago."""
 
     @property
-    def counter(self) -> InProcessReadCounter:
+    def read_statistics(self) -> InProcessReadCounter:
         """The counter of the in-process reads that have not been reported to the replica yet."""
 
     def read(self, query: Query, seen: Bookmark | None, /) -> tuple[QueryOutcome, Bookmark] | None:

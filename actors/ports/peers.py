@@ -31,9 +31,9 @@ from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 T = TypeVar("T")
 
-_MAX_CACHED_HOSTS: Final = 10_000
+_MAX_CACHED_ACTOR_LOCATIONS: Final = 10_000
 """The number of primaries and replicas whose hosts a process caches."""
-_LOOKUP_BATCH_SECONDS: Final = 0.1
+_HOST_LOOKUP_BATCH_SECONDS: Final = 0.1
 """Pause between two requests that ask the registry for actors' hosts. Lookups made meanwhile share a request."""
 
 
@@ -49,12 +49,12 @@ class PeerActorClient:
     def __init__(
         self, call_process: ActorCall, is_lookup_slow: Callable[[str], bool] = lambda _: False
     ) -> None:
-        self.call_actor_process, self._is_lookup_slow = call_process, is_lookup_slow
-        self._host_by_actor: SqlCache[str] = SqlCache(_MAX_CACHED_HOSTS)
+        self.call_actor_process, self._is_direct_actor_lookup_slow = call_process, is_lookup_slow
+        self._host_by_actor: SqlCache[str] = SqlCache(_MAX_CACHED_ACTOR_LOCATIONS)
         self._actors_to_look_up: dict[str, None] = {}
         self._lookup_batch_task: asyncio.Task[None] | None = None
         self._lookup_lock = asyncio.Lock()
-        self._last_lookup_at = -_LOOKUP_BATCH_SECONDS
+        self._last_lookup_at = -_HOST_LOOKUP_BATCH_SECONDS
 
     async def call(
         self,
@@ -74,7 +74,7 @@ class PeerActorClient:
             if not (is_primary_or_replica(actor) and is_actor_not_running_error(error)):
                 raise
             try:
-                host = await self.registry(min(seconds, limits.LIVENESS_CHECK_SECONDS)).locate(actor)
+                host = await self.registry(min(seconds, limits.LIVENESS_CHECK_TIMEOUT_SECONDS)).locate(actor)
             except Unreachable:
                 raise error from None
             if host == cached:
@@ -112,14 +112,16 @@ class PeerActorClient:
 
     async def _look_up_pending_hosts(self) -> None:
         async with self._lookup_lock:
-            await asyncio.sleep(self._last_lookup_at + _LOOKUP_BATCH_SECONDS - boottime())
+            await asyncio.sleep(self._last_lookup_at + _HOST_LOOKUP_BATCH_SECONDS - boottime())
             actors, self._actors_to_look_up, self._lookup_batch_task = (
                 tuple(self._actors_to_look_up),
                 {},
                 None,
             )
             with contextlib.suppress(Error):  # the last known locations stay
-                hosts = await self.registry(limits.LIVENESS_CHECK_SECONDS).locate_all(actors)
+                hosts = await self.registry(limits.LIVENESS_CHECK_TIMEOUT_SECONDS).locate_hosts_of_actors(
+                    actors
+                )
                 for actor, host in zip(actors, hosts, strict=True):
                     self.remember_host(actor, host)
             self._last_lookup_at = boottime()
@@ -135,7 +137,9 @@ class PeerActorClient:
         return await first_successful_lookup(partial(self._look_up_endpoint, actor), actor)
 
     async def _look_up_endpoint(self, actor: str) -> Endpoint:
-        if self._is_lookup_slow(actor):  # the routing actor has called every primary, replica and host
+        if self._is_direct_actor_lookup_slow(
+            actor
+        ):  # the routing actor has called every primary, replica and host
             return await make_actor_proxy(
                 RoutingMethods, self.call, ROUTING_ACTOR_NAME, limits.CONNECT_TIMEOUT_SECONDS
             ).endpoint_of(actor)

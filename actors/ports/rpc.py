@@ -42,10 +42,10 @@ def make_actor_proxy(
 
 class _ActorProxy:
     def __init__(self, call: ActorCall, actor: str, seconds: float) -> None:
-        self._call, self._actor, self._timeout_seconds = call, actor, seconds
+        self._call, self._actor_name, self._timeout_seconds = call, actor, seconds
 
     def __getattr__(self, method: str) -> Callable[..., Awaitable[Any]]:
-        return partial(self._call, self._actor, method, seconds=self._timeout_seconds)
+        return partial(self._call, self._actor_name, method, seconds=self._timeout_seconds)
 
 
 def route_calls_through_host(call: ActorCall, host: str) -> ActorCall:

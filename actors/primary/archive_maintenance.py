@@ -52,12 +52,12 @@ class ArchiveMaintenance:
         self.problem = ""
         self._archive_access, self._uploader, self._directory = access, uploader, directory
         self._retention_seconds = retention_seconds
-        self._worker = ArchiveWorker(access, pools.create_maintenance_executor())
+        self._archive_worker = ArchiveWorker(access, pools.create_maintenance_executor())
         self._schedule_changed_event = asyncio.Event()
         self._next_retention_pass_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
             0.5 + 0.5 * machine.current_machine.random()
         )
-        self._next_check_at, self._last_check_at = math.inf, -math.inf
+        self._next_inspection_at, self._last_inspection_at = math.inf, -math.inf
         self._last_retention_pass_at = _read_retention_time(directory / _LAST_RETENTION_TIME_FILE)
         self._is_retention_time_saved = True
         self._corrupt_objects: tuple[str, ...] = ()
@@ -73,7 +73,9 @@ class ArchiveMaintenance:
         Reusing the uploader's inspection saves a separate check each time the primary starts.
         """
         if held is not None and (held.problems or held.needs_snapshot()):
-            self._schedule_check(max(boottime(), self._last_check_at + limits.COLD_SNAPSHOT_CHECK_SECONDS))
+            self._schedule_inspection(
+                max(boottime(), self._last_inspection_at + limits.COLD_SNAPSHOT_CHECK_SECONDS)
+            )
         if (
             self._last_retention_pass_at is None
         ):  # a new directory: assume no retention pass since the newest snapshot
@@ -91,7 +93,7 @@ class ArchiveMaintenance:
 
     def on_segment_added(self) -> None:
         """Schedule a check of the archive, because it has grown since it was last inspected."""
-        self._schedule_check(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
+        self._schedule_inspection(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
 
     def on_archive_repaired(self) -> None:
         """Record that a snapshot of the live database has replaced an unreadable history."""
@@ -102,7 +104,7 @@ class ArchiveMaintenance:
         backoff, failures = Backoff(limits.COLD_RETRY_SECONDS, limits.COLD_LONGEST_RETRY_SECONDS), 0
         while True:
             await self._wait_until_work_is_due()
-            self._next_check_at, self._last_check_at = math.inf, boottime()
+            self._next_inspection_at, self._last_inspection_at = math.inf, boottime()
             runs_retention, lost_before, self._missing_history_problem = (
                 boottime() >= self._next_retention_pass_at,
                 self._missing_history_problem,
@@ -114,7 +116,7 @@ class ArchiveMaintenance:
                 self.problem = describe_error_for_status(error)
                 await asyncio.sleep(backoff.delay_seconds(failures, machine.current_machine.random()))
                 failures += 1
-                self._schedule_check(boottime())
+                self._schedule_inspection(boottime())
                 continue
             failures = 0
             if runs_retention:
@@ -127,11 +129,11 @@ class ArchiveMaintenance:
             if (
                 self._missing_history_problem and self._missing_history_problem == lost_before
             ):  # at first the uploader may be about to repair it
-                self._uploader.log_gap_event.set()
+                self._uploader.missing_log_entries_event.set()
 
-    def _schedule_check(self, at: float) -> None:
-        if at < self._next_check_at:
-            self._next_check_at = at
+    def _schedule_inspection(self, at: float) -> None:
+        if at < self._next_inspection_at:
+            self._next_inspection_at = at
             self._schedule_changed_event.set()
 
     def _schedule_overdue_retention(self) -> None:
@@ -156,7 +158,7 @@ class ArchiveMaintenance:
                     self._directory / _LAST_RETENTION_TIME_FILE,
                     self._last_retention_pass_at,
                 )
-            seconds = min(self._next_check_at, self._next_retention_pass_at) - boottime()
+            seconds = min(self._next_inspection_at, self._next_retention_pass_at) - boottime()
             if seconds <= 0:
                 return
             with contextlib.suppress(TimeoutError):
@@ -171,14 +173,14 @@ class ArchiveMaintenance:
         archive = self._archive_access.open_archive(
             marker_age_seconds=0.0
         )  # never delete from another system's store
-        held = await self._worker.run_in_thread(archive.inspect)
+        held = await self._archive_worker.run_in_thread(archive.inspect)
         if not await self._uploader.may_change_archive(held):
             self.problem = ""  # the uploader reports it
             return False
-        problem = await self._worker.run_in_thread(partial(self._snapshot_if_due, archive, held))
+        problem = await self._archive_worker.run_in_thread(partial(self._snapshot_if_due, archive, held))
         if runs_retention:
             retention = RetentionPass(archive, wall_seconds, self._retention_seconds, self._verified_snapshot)
-            report = await self._worker.run_in_thread(retention.delete_expired)
+            report = await self._archive_worker.run_in_thread(retention.delete_expired_history)
             self._last_retention_pass_at, self._is_retention_time_saved, self._verified_snapshot = (
                 wall_seconds(),
                 False,
@@ -225,7 +227,7 @@ class ArchiveMaintenance:
             with FilePageSource(folder / "database", state) as pages:
                 archive.upload_snapshot(
                     pages,
-                    SnapshotUpload(self._worker.new_upload_id(), self._worker.now),
+                    SnapshotUpload(self._archive_worker.new_upload_id(), self._archive_worker.now),
                     self._corrupt_objects,
                 )
             self._corrupt_objects, self._restore_error = (), None

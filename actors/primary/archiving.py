@@ -45,7 +45,7 @@ from raylite.policies.query import Query
 from raylite.policies.status import TimeSpan, Verified
 from raylite.policies.system import Settings
 
-_COMPACTION_BACKOFF_FACTOR: Final = 4
+_LOG_COMPACTION_RETRY_BACKOFF_FACTOR: Final = 4
 """The factor by which the interval between repeats of a compaction request grows.
 
 The repeats end after 21 minutes, and start again with each retention pass.
@@ -79,10 +79,10 @@ class ArchiveManager:
         self._committed_log, self._directory, self._get_time_us = source, directory, clock_us
         self._archive_access = access = RevocableArchiveAccess(settings, database_id)
         self._past_state_cache_directory, self._config = past, settings.config
-        self._repair_worker = ArchiveWorker(access, pools.create_read_executor())
-        self._read_worker, self._query_worker = (
-            ArchiveWorker(access, pools.create_read_executor()),
-            ArchiveWorker(access, pools.create_query_executor()),
+        self._archive_repair_worker = ArchiveWorker(access, pools.create_archive_read_executor())
+        self._archive_read_worker, self._past_state_query_worker = (
+            ArchiveWorker(access, pools.create_archive_read_executor()),
+            ArchiveWorker(access, pools.create_historical_query_executor()),
         )
         self._uploader = Uploader(
             access.open_archive(),
@@ -92,11 +92,11 @@ class ArchiveManager:
         )
         self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings.retention_seconds)
         self._uploader.archive_watcher = self._maintenance
-        self._counted_log_bytes = 0
-        self._backlog_count_timer: asyncio.TimerHandle | None = None
+        self._log_bytes_reported_to_uploader = 0
+        self._upload_backlog_update_timer: asyncio.TimerHandle | None = None
         self._compaction_timer: asyncio.TimerHandle | None = None
         self._is_compaction_scheduled = False
-        self._count_committed_bytes()
+        self._update_upload_backlog()
         if defer:
             self._uploader.schedule.defer_archive_inspection(boottime() + limits.COLD_SEGMENT_SECONDS)
 
@@ -104,9 +104,9 @@ class ArchiveManager:
 
     def on_committed(self) -> None:
         """Schedule an update of the upload backlog after a commit. This runs on the write path, so it must be cheap."""
-        if self._backlog_count_timer is None and not self._archive_access.is_fenced:
-            self._backlog_count_timer = asyncio.get_running_loop().call_later(
-                limits.UPLOAD_BACKLOG_RECOUNT_SECONDS, self._count_committed_bytes
+        if self._upload_backlog_update_timer is None and not self._archive_access.is_fenced:
+            self._upload_backlog_update_timer = asyncio.get_running_loop().call_later(
+                limits.UPLOAD_BACKLOG_RECOUNT_SECONDS, self._update_upload_backlog
             )
 
     @property
@@ -129,7 +129,7 @@ class ArchiveManager:
     async def flush(self, position: Bookmark) -> None:
         """Return once everything up to the committed entry `position` is uploaded, or raise `Unreachable`."""
         self._archive_access.check_not_fenced()
-        self._count_committed_bytes()
+        self._update_upload_backlog()
         await self._uploader.flush(position, limits.COLD_FLUSH_TIMEOUT_SECONDS)
 
     async def run(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
@@ -147,19 +147,19 @@ class ArchiveManager:
     def fence(self) -> None:
         """Block all further requests to cold storage, on every thread. Safe to repeat."""
         self._archive_access.fence()
-        for timer in (self._backlog_count_timer, self._compaction_timer):
+        for timer in (self._upload_backlog_update_timer, self._compaction_timer):
             if timer is not None:
                 timer.cancel()
 
-    def _count_committed_bytes(self) -> None:
+    def _update_upload_backlog(self) -> None:
         """Tell the uploader how many bytes of log were committed since the last call."""
-        if self._backlog_count_timer is not None:
-            self._backlog_count_timer.cancel()
-            self._backlog_count_timer = None
+        if self._upload_backlog_update_timer is not None:
+            self._upload_backlog_update_timer.cancel()
+            self._upload_backlog_update_timer = None
         committed = self._committed_log.committed_bytes()
-        if committed > self._counted_log_bytes:
-            self._uploader.on_bytes_committed(committed - self._counted_log_bytes)
-            self._counted_log_bytes = committed
+        if committed > self._log_bytes_reported_to_uploader:
+            self._uploader.on_bytes_committed(committed - self._log_bytes_reported_to_uploader)
+            self._log_bytes_reported_to_uploader = committed
 
     # Log compaction
 
@@ -191,8 +191,8 @@ class ArchiveManager:
             self._committed_log.compact(held)
         if self._uploader.schedule.archived_position != held:
             self._schedule_compaction_to_archived_entry()
-        elif waited_seconds * _COMPACTION_BACKOFF_FACTOR < limits.COLD_RETENTION_CHECK_SECONDS:
-            self._set_compaction_timer(held, waited_seconds * _COMPACTION_BACKOFF_FACTOR)
+        elif waited_seconds * _LOG_COMPACTION_RETRY_BACKOFF_FACTOR < limits.COLD_RETENTION_CHECK_SECONDS:
+            self._set_compaction_timer(held, waited_seconds * _LOG_COMPACTION_RETRY_BACKOFF_FACTOR)
 
     # Repairs
 
@@ -202,11 +202,13 @@ class ArchiveManager:
         The archive can hold such a conflicting entry after a disk was cloned.
         """
         await self._uploader.may_change_archive(
-            await self._repair_worker.run_in_thread(self._archive_access.open_archive().inspect)
+            await self._archive_repair_worker.run_in_thread(self._archive_access.open_archive().inspect)
         )
         return self._uploader.conflicting_archived_position
 
-    async def restart_from_snapshot(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
+    async def restart_archive_from_snapshot(
+        self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
+    ) -> None:
         """Continue the archive from a snapshot of the live database. Nothing is deleted.
 
         Readers follow the history that reaches the highest epoch, so this primary's epoch must be above that of any
@@ -218,7 +220,7 @@ class ArchiveManager:
             write = partial(
                 self._write_snapshot, folder / "live", taken.bookmark, self._committed_log.epoch_table()
             )
-            await self._repair_worker.run_in_thread(write)
+            await self._archive_repair_worker.run_in_thread(write)
         self._uploader.resume()
 
     async def _repair_log_gaps(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
@@ -228,16 +230,16 @@ class ArchiveManager:
             0,
         )
         while True:
-            await self._uploader.log_gap_event.wait()
+            await self._uploader.missing_log_entries_event.wait()
             try:
                 if await self.find_conflicting_entry() is None:
-                    await self.restart_from_snapshot(take_snapshot)
+                    await self.restart_archive_from_snapshot(take_snapshot)
                 failures = 0
                 self._maintenance.on_archive_repaired()
             except Error:  # the next upload fails too, and reports the reason
                 await asyncio.sleep(backoff.delay_seconds(failures, machine.current_machine.random()))
                 failures += 1
-            self._uploader.log_gap_event.clear()
+            self._uploader.missing_log_entries_event.clear()
 
     def _write_snapshot(self, path: Path, position: Bookmark, epochs: tuple[tuple[int, int], ...]) -> None:
         pages = path.stat().st_size // PAGE_SIZE
@@ -250,7 +252,7 @@ class ArchiveManager:
                 store,
                 source,
                 None,
-                SnapshotUpload(self._repair_worker.new_upload_id(), self._repair_worker.now),
+                SnapshotUpload(self._archive_repair_worker.new_upload_id(), self._archive_repair_worker.now),
             )
 
     # Reading. Each `goal` is a committed entry, which is uploaded first.
@@ -261,7 +263,7 @@ class ArchiveManager:
         Raises `ParameterError` if no such entry is kept, and `Unreachable` if the store fails.
         """
         await self.flush(self._committed_log.newest_position())
-        found = await self._read_worker.run_in_thread(
+        found = await self._archive_read_worker.run_in_thread(
             partial(timeline.entry_at_time, self._archive_access.open_archive(), time_us, self._get_time_us())
         )
         return str(found.bookmark)
@@ -269,10 +271,10 @@ class ArchiveManager:
     async def restorable_range(self) -> TimeSpan:
         """Return the oldest and the newest state that can be restored from the archive."""
         await self.flush(self._committed_log.newest_position())
-        found = await self._read_worker.run_in_thread(
+        found = await self._archive_read_worker.run_in_thread(
             partial(timeline.restorable_range, self._archive_access.open_archive())
         )
-        oldest, newest = found.oldest, found.newest
+        oldest, newest = found.oldest_restore_point, found.newest_restore_point
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
 
     async def query_past_state(
@@ -284,7 +286,7 @@ class ArchiveManager:
         """
         deadline = boottime() + query.seconds
         path = await self.get_past_state_file(goal)
-        execution = await self._query_worker.run_in_thread(
+        execution = await self._past_state_query_worker.run_in_thread(
             lambda: read_past_state(
                 path, query, deadline - boottime(), self._config, READER_EXTENSIONS, cursor
             )
@@ -304,7 +306,7 @@ class ArchiveManager:
         """
         await self.flush(goal)
         archive = self._archive_access.open_archive()
-        return await self._read_worker.run_in_thread(
+        return await self._archive_read_worker.run_in_thread(
             lambda: TimeTravelFileCache(
                 self._past_state_cache_directory, RealFileSystem(), wall_seconds
             ).get_or_restore_file(archive, goal)
@@ -313,12 +315,12 @@ class ArchiveManager:
     async def create_fork(self, fork_id: str, goal: Bookmark) -> int:
         """Create a fork's archive at the entry `goal`. Return that entry's time in microseconds. Safe to repeat."""
         await self.flush(goal)
-        manifest = await self._read_worker.run_in_thread(
+        manifest = await self._archive_read_worker.run_in_thread(
             partial(fork, self._archive_access.open_archive(), fork_id, goal, boottime)
         )
         return manifest.snapshot_state.time_us
 
-    async def verify(self, snapshot: Snapshot, goal: Bookmark) -> Verified | Corrupt:
+    async def compare_snapshot_with_archive(self, snapshot: Snapshot, goal: Bookmark) -> Verified | Corrupt:
         """Compare a snapshot of the live database at the log position `goal` with a restore from cold storage.
 
         The snapshot is copied and closed first, because cold storage can be slow.
@@ -328,7 +330,7 @@ class ArchiveManager:
             live = await threads.run_in_thread(copy_live_database, snapshot, folder)
             await self.flush(goal)
             try:
-                return await self._query_worker.run_in_thread(
+                return await self._past_state_query_worker.run_in_thread(
                     partial(verify, self._archive_access.open_archive(), goal, live, READER_EXTENSIONS)
                 )
             except OSError:

@@ -50,7 +50,7 @@ class CommittedLog:
         leader = self._replicator.core.leader
         assert leader is not None, "the takeover is complete"
         waiting = leader.chunk_window.run(
-            leader.commit_index.committed_ordinal, leader.chunk_window.end_ordinal
+            leader.commit_index.committed_chunk_ordinal, leader.chunk_window.end_ordinal
         )
         return leader.chunk_window.total_added_bytes - sum(one.size_bytes for one in waiting)
 

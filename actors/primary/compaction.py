@@ -22,57 +22,67 @@ class CompactionRequester:
     def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
         self._primary_core, self._get_follower_link = core, link
         self._target_position: Bookmark | None = None
-        self._acknowledged_peers: set[str] = set()
-        self._peers_to_retry: set[str] = set()
+        self._followers_that_acknowledged: set[str] = set()
+        self._followers_to_retry: set[str] = set()
 
     def request_compaction(self, uploaded: Bookmark) -> None:
         """Ask all followers to compact their logs up to this committed entry."""
-        self._target_position, self._acknowledged_peers, self._peers_to_retry = uploaded, set(), set()
-        for peer in self._eligible_followers():
+        self._target_position, self._followers_that_acknowledged, self._followers_to_retry = (
+            uploaded,
+            set(),
+            set(),
+        )
+        for peer in self._followers_to_ask():
             self._send_request(peer, uploaded)
 
-    def is_unacknowledged(self, peer_id: str) -> bool:
+    def is_awaiting_ack_from(self, peer_id: str) -> bool:
         """Return whether this follower has not acknowledged the latest compaction request."""
-        return self._target_position is not None and peer_id not in self._acknowledged_peers
+        return self._target_position is not None and peer_id not in self._followers_that_acknowledged
 
     def schedule_retry(self, peer_id: str) -> None:
         """Send an unacknowledged compaction request again once this follower has caught up."""
-        if self.is_unacknowledged(peer_id):
-            self._peers_to_retry.add(peer_id)
+        if self.is_awaiting_ack_from(peer_id):
+            self._followers_to_retry.add(peer_id)
 
     def send_due_retries(self) -> None:
         """Resend the compaction request to each follower that awaits a retry and has now caught up."""
-        if self._peers_to_retry and self._target_position is not None:
-            for peer in self._eligible_followers():
-                if peer.id in self._peers_to_retry and _was_sent_commit_index(peer, self._target_position):
+        if self._followers_to_retry and self._target_position is not None:
+            for peer in self._followers_to_ask():
+                if peer.id in self._followers_to_retry and _was_sent_commit_index(
+                    peer, self._target_position
+                ):
                     self._send_request(peer, self._target_position)
 
-    def _eligible_followers(self) -> list[PeerProgress]:
+    def _followers_to_ask(self) -> list[PeerProgress]:
         leader = self._primary_core.leader
         return (
-            [one for one in leader.peers.values() if one.member and not one.conflicting_commit_position]
+            [
+                one
+                for one in leader.peers.values()
+                if one.follower_member and not one.conflicting_commit_position
+            ]
             if leader
             else []
         )
 
     def _send_request(self, peer: PeerProgress, uploaded: Bookmark) -> None:
-        assert peer.member is not None, "only followers compact"
+        assert peer.follower_member is not None, "only followers compact"
         assert self._primary_core.log_history is not None, "a leader has a history"
         is_complete = _was_sent_commit_index(peer, uploaded)
-        (self._peers_to_retry.discard if is_complete else self._peers_to_retry.add)(peer.id)
+        (self._followers_to_retry.discard if is_complete else self._followers_to_retry.add)(peer.id)
         request = m.Compact(
             self._primary_core.database_id,
-            peer.member.incarnation,
+            peer.follower_member.incarnation,
             uploaded,
             self._primary_core.log_history.epoch_table,
         )
-        self._get_follower_link(peer.member).post_request(
+        self._get_follower_link(peer.follower_member).post_request(
             request, partial(self._on_response, peer.id, uploaded if is_complete else None)
         )
 
     def _on_response(self, peer_id: str, uploaded: Bookmark | None, reply: object) -> None:
         if isinstance(reply, m.Compacted) and uploaded == self._target_position:
-            self._acknowledged_peers.add(peer_id)
+            self._followers_that_acknowledged.add(peer_id)
 
 
 def _was_sent_commit_index(peer: PeerProgress, uploaded: Bookmark) -> bool:

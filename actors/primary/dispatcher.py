@@ -9,13 +9,13 @@ from functools import partial
 
 import msgspec
 
-from raylite.actors.core.gate import HeldResponse
+from raylite.actors.core.gate import ResponseAwaitingCommit
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.scheduler.job import wait_until
-from raylite.actors.scheduler.read_pool import ReadPool, WriterCounters
+from raylite.actors.scheduler.read_pool import ReadPool, WriterChangeCounters
 from raylite.actors.scheduler.request import RequestEvent, RequestState, ScheduledRequest
 from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.service.idle_timer import IdleTimer
@@ -76,8 +76,12 @@ class QueryDispatcher:
         core, config = replicator.core, service.settings.config
         assert core.query_gate is not None, "the takeover is complete"
         assert core.leader is not None, "the takeover is complete"
-        self._database_name, self._output_gate, self._leader = core.name, core.query_gate, core.leader
-        self._service, self._responder, self._replicator, self._primary_file = (
+        self._database_name, self._commit_wait_gate, self._leader_state = (
+            core.name,
+            core.query_gate,
+            core.leader,
+        )
+        self._primary_actor, self._response_builder, self._replicator, self._primary_file = (
             service,
             service.query_responder,
             replicator,
@@ -87,12 +91,12 @@ class QueryDispatcher:
         self._report_corruption, self._max_query_seconds = report_corruption, config.max_query_seconds
         self._loop, self._cursor_manager = asyncio.get_running_loop(), cursors
         self._pending_responses: dict[ScheduledRequest, DeferredReply[Answer | Failure]] = {}
-        self._job_futures: dict[ScheduledRequest, asyncio.Future[tuple[JobResult, Bookmark]]] = {}
+        self._internal_job_futures: dict[ScheduledRequest, asyncio.Future[tuple[JobResult, Bookmark]]] = {}
         self._has_stuck_statement = False
         self._admission_control = workers.resources.admission_control
-        self._admitted_query_count = self._active_drain_count = 0
+        self._admitted_query_count = self._drains_in_progress = 0
         self.rejects_queries_until = 0.0
-        self._job_factories, self._on_write_job_ended = job_factories, after_write
+        self._write_job_factories, self._on_write_job_ended = job_factories, after_write
         self.writer = Writer(core.name, file, workers, handoff, self, config.transaction_seconds)
         self.read_pool = ReadPool(
             core.name,
@@ -138,7 +142,7 @@ class QueryDispatcher:
                 read.apply_event(RequestEvent.START)
                 self.on_read_finished(read, *inline)
             return response
-        write = self._job_factories[type(query)](query, arrived, seconds)
+        write = self._write_job_factories[type(query)](query, arrived, seconds)
         query = write.query
         self._admit_query(query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE)
         response = self._pending_responses[write] = DeferredReply(loop=self._loop)
@@ -158,7 +162,7 @@ class QueryDispatcher:
         """Run an internal write job. Return its result and bookmark, once every log entry that it saw is committed."""
         self._admit_query(job.query.bookmark)
         future: asyncio.Future[tuple[JobResult, Bookmark]] = self._loop.create_future()
-        self._job_futures[job] = future
+        self._internal_job_futures[job] = future
         self.writer.submit(job)
         try:
             return await future
@@ -188,7 +192,7 @@ class QueryDispatcher:
     def on_committed(self) -> None:
         """Start a checkpoint or the next group commit, if one was waiting for the commit index to advance."""
         self.checkpointer.start_if_due()
-        self.writer.schedule_soon()
+        self.writer.start_next_job_soon()
 
     async def drain(self, seconds: float, force: bool) -> bool:
         """Reject new queries with an error that clients retry, and wait for queries and transactions to end.
@@ -202,14 +206,14 @@ class QueryDispatcher:
                 again at
             once.
         """
-        self._active_drain_count += 1
+        self._drains_in_progress += 1
         try:
             async with asyncio.timeout(seconds):
                 await wait_until(partial(self._advance_drain, force))
         except TimeoutError:
             return False
         finally:
-            self._active_drain_count -= 1
+            self._drains_in_progress -= 1
         # A cursor can stay open for hours, so clients must not wait for it.
         if self._cursor_manager.has_open_cursors() and not force:
             return False
@@ -226,7 +230,7 @@ class QueryDispatcher:
             for one in self._pending_responses
             if one.query.mode is Mode.SCRIPT and not one.query.transaction
         ]
-        writes = [one for one in (*scripts, *self._job_futures) if isinstance(one, WriteJob)]
+        writes = [one for one in (*scripts, *self._internal_job_futures) if isinstance(one, WriteJob)]
         for request in writes:
             self.writer.reject_if_queued(
                 request, NotPrimary(self._database_name, self._replicator.core.epoch)
@@ -243,7 +247,7 @@ class QueryDispatcher:
         self.read_pool.stop()
         self.transactions.stop()
         reason = "the database's primary stopped before it responded"
-        for request in (*self._pending_responses, *self._job_futures):
+        for request in (*self._pending_responses, *self._internal_job_futures):
             if isinstance(request, WriteJob):
                 self.fail_request(request, NoReply(self._database_name, reason))
             else:
@@ -257,21 +261,21 @@ class QueryDispatcher:
 
     def _admit_query(self, bookmark: str, *, in_transaction: bool = False, checks_key: bool = False) -> None:
         """Admit a query or raise. A rejected query still resets the idle timer."""
-        self._idle_timer.add_operations(1)
+        self._idle_timer.adjust_operations_in_progress(1)
         now = boottime()
         try:
-            if (self._active_drain_count or now < self.rejects_queries_until) and not (
+            if (self._drains_in_progress or now < self.rejects_queries_until) and not (
                 in_transaction or checks_key
             ):
                 raise NotPrimary(self._database_name, self._replicator.core.epoch)
             if not in_transaction:
                 self._admission_control.check_capacity(self._database_name, self._admitted_query_count)
-            self._output_gate.admit(
+            self._commit_wait_gate.admit(
                 Bookmark.parse(bookmark) if bookmark else None, now, in_transaction=in_transaction
             )
         except Error as error:
-            self._responder.build_failure_response(error)
-            self._idle_timer.add_operations(-1)
+            self._response_builder.build_failure_response(error)
+            self._idle_timer.adjust_operations_in_progress(-1)
             raise
         self._admitted_query_count += 1
         self._admission_control.queries_in_flight += 1
@@ -279,8 +283,8 @@ class QueryDispatcher:
     def _end_query(self) -> None:
         self._admitted_query_count -= 1
         self._admission_control.queries_in_flight -= 1
-        self._idle_timer.add_operations(-1)
-        self._output_gate.release_query_slot()
+        self._idle_timer.adjust_operations_in_progress(-1)
+        self._commit_wait_gate.release_query_slot()
 
     # Responses
 
@@ -292,12 +296,12 @@ class QueryDispatcher:
 
     def on_write_finished(self, request: WriteJob, result: JobResult) -> None:
         """Respond to a write job that has run, once its log entry is committed."""
-        error = result.execution.error
+        error = result.execution_result.error
         if request.transaction is not None:
-            self.transactions.on_step_ended(request.transaction, error)
+            self.transactions.on_transaction_query_ended(request.transaction, error)
         elif isinstance(error, TransactionLost):  # a retried COMMIT; the engine does not know the reason
             lost = self.transactions.build_transaction_lost_error(request.query)
-            result = msgspec.structs.replace(result, execution=ExecutionResult([], False, lost))
+            result = msgspec.structs.replace(result, execution_result=ExecutionResult([], False, lost))
         self._hold_response_until_committed(request, result)
         self._on_write_job_ended()
 
@@ -308,24 +312,24 @@ class QueryDispatcher:
         has_run = request.state is RequestState.AWAITING_QUORUM
         request.apply_event(RequestEvent.FAIL)
         if isinstance(request, WriteJob) and request.transaction is not None and not has_run:
-            self.transactions.on_step_ended(request.transaction, error)
+            self.transactions.on_transaction_query_ended(request.transaction, error)
         self._end_query()
         if request in self._pending_responses:
-            self._pending_responses.pop(request).resolve(self._responder.build_failure_response(error))
-        elif not (future := self._job_futures.pop(request)).done():
+            self._pending_responses.pop(request).resolve(self._response_builder.build_failure_response(error))
+        elif not (future := self._internal_job_futures.pop(request)).done():
             future.set_exception(error)
 
     def _hold_response_until_committed(self, request: ScheduledRequest, result: JobResult) -> None:
         """Hold a request's response until every log entry that the request may have seen is committed."""
-        if isinstance(result.execution.error, Corrupt):
-            self.report_corruption(result.execution.error)
+        if isinstance(result.execution_result.error, Corrupt):
+            self.report_corruption(result.execution_result.error)
         if request.is_finished:
             return
         request.apply_event(RequestEvent.FINISH)
         now = boottime()
         release = partial(self._send_held_response, request, result, now)
         self._replicator.hold_response_until_committed(
-            HeldResponse(release, result.position, result.wrote_entry, request.deadline, now)
+            ResponseAwaitingCommit(release, result.position, result.created_log_entry, request.deadline, now)
         )
 
     def _send_held_response(
@@ -342,40 +346,40 @@ class QueryDispatcher:
             return
         request.apply_event(RequestEvent.RESPOND)
         self._end_query()
-        if request in self._job_futures:
-            if not (future := self._job_futures.pop(request)).done():
+        if request in self._internal_job_futures:
+            if not (future := self._internal_job_futures.pop(request)).done():
                 future.set_result((result, bookmark))
-        elif result.execution.needs_writer:
+        elif result.execution_result.needs_writer:
             self._pending_responses.pop(request).resolve(NEEDS_WRITER)
         else:
-            answer = self._responder.build_response(
-                request.query, result.execution, bookmark, request.arrived_at, ran_at
+            answer = self._response_builder.build_response(
+                request.query, result.execution_result, bookmark, request.arrived_at, ran_at
             )
             if type(answer) is Failure and isinstance(request, WriteJob):
-                answer = request.add_failure_details(answer, result.execution)
+                answer = request.add_failure_details(answer, result.execution_result)
             self._pending_responses.pop(request).resolve(answer)
 
     # The state of the primary, for the writer and the read pool
 
     def is_awaiting_quorum(self) -> bool:
         """Return whether log entries are waiting for a quorum."""
-        return self._leader.commit_index.uncommitted_chunk_count > 0
+        return self._leader_state.commit_index.uncommitted_chunk_count > 0
 
     def write_rejection_error(self) -> Error | None:
         """Return the error for writes while the followers' disks are full or uploads lag, or None."""
-        return self._output_gate.write_rejection_error(boottime()) or (
+        return self._commit_wait_gate.write_rejection_error(boottime()) or (
             self._archive_manager.write_rejection_error if self._archive_manager else None
         )
 
     def wal_limit_error(self) -> Error | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
-        return self.checkpointer.refusal()
+        return self.checkpointer.wal_limit_error()
 
-    def wait_for_read_position(self, deadline: float) -> Bookmark:
+    def wait_for_position_seen_by_reads(self, deadline: float) -> Bookmark:
         """Return a log position that covers every commit that a read has seen. Waits for a commit in progress."""
-        return self._primary_file.wait_for_read_position(deadline)
+        return self._primary_file.wait_for_position_seen_by_reads(deadline)
 
-    def writer_counters(self) -> WriterCounters:
+    def writer_change_counters(self) -> WriterChangeCounters:
         """Return the write connection's `last_insert_rowid()`, `changes()` and `total_changes()`, for reads."""
         return self._primary_file.engine.change_counters
 
@@ -403,8 +407,8 @@ class QueryDispatcher:
         if not self._has_stuck_statement:
             self._has_stuck_statement = True
             self._chunk_handoff.close()
-            self._service.crash_soon(error)
+            self._primary_actor.crash_soon(error)
 
     def crash(self, error: BaseException) -> None:
         """Crash the primary after an unexpected exception, which indicates a bug."""
-        self._service.environment.crash(error)
+        self._primary_actor.environment.crash(error)

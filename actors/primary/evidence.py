@@ -25,10 +25,10 @@ async def supply_commit_evidence(takeover: Takeover, service: ActorService, name
 
     Only a takeover that cannot trust its quorum needs this evidence. For any other, nothing is read.
     """
-    takeover.awaits_required_position = True
+    takeover.awaits_min_adoptable_position = True
     while takeover.adopted_log is None:
-        if takeover.awaited_members and takeover.awaits_required_position:
-            takeover.set_required_position(await find_newest_committed_entry(service, takeover.database))
+        if takeover.awaited_members and takeover.awaits_min_adoptable_position:
+            takeover.set_min_adoptable_position(await find_newest_committed_entry(service, takeover.database))
         await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
     if takeover.awaited_members:
         absent = ", ".join(one.follower for one in takeover.awaited_members)
@@ -44,7 +44,7 @@ async def find_newest_committed_entry(service: ActorService, database_id: str) -
     directory = service.data_subdirectory(primary_or_replica_directory(database_id, "primary")).parent
     entries: list[Bookmark] = []
     with suppress(Error, TimeoutError):
-        async with asyncio.timeout(limits.TAKEOVER_COMMIT_SEARCH_SECONDS):
+        async with asyncio.timeout(limits.COMMITTED_ENTRY_SEARCH_SECONDS):
             entries += await asyncio.to_thread(_entries_in_local_files, directory)
             entries += await asyncio.to_thread(_entries_in_cold_storage, service.settings, database_id)
     return max(entries, default=None)
@@ -60,7 +60,7 @@ def _entries_in_local_files(directory: Path) -> list[Bookmark]:
         for path in directory.glob("*/record"):
             with suppress(OSError, Corrupt):
                 record = DatabaseFileMetadata.decode(path.read_bytes())
-                entries.append(record.goal or record.applied_position)
+                entries.append(record.replay_target_position or record.applied_position)
     return entries
 
 

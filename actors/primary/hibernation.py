@@ -39,7 +39,7 @@ async def upload_and_check_idle(leader: Leader, archiving: ArchiveManager | None
     """Upload the committed log. Return True if no uncommitted entry, follower repair or log conflict remains."""
     if (
         leader.is_repairing_follower
-        or leader.conflicting_commits
+        or leader.conflicting_follower_commits
         or leader.commit_index.uncommitted_chunk_count
     ):
         return False

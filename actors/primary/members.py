@@ -70,17 +70,17 @@ class FollowerReplacer:
     ) -> None:
         self._replicator, self._registry_client, self._send_request = replicator, registrar, send_request
         self._requested_replacements: dict[str, str] = {}
-        self._excluded_followers: set[str] = set()
+        self._failed_replacement_candidates: set[str] = set()
         self._members_in_registry = registered
-        self._review_timer = _MembershipReviewTimer(replicator)
+        self._membership_review_timer = _MembershipReviewTimer(replicator)
         self.problem = ""
 
     async def run(self) -> None:
         """Periodically replace followers that are dead or that an operator has named, until cancelled."""
         while True:
             if self._requested_replacements or self._members_in_registry != self._replicator.core.members:
-                self._review_timer.review_requested_event.set()
-            await self._review_timer.wait_for_next_review()
+                self._membership_review_timer.review_requested_event.set()
+            await self._membership_review_timer.wait_for_next_review()
             leader = self._replicator.core.leader
             if leader is not None and not leader.members.incoming:
                 await self._review_membership(leader)
@@ -106,7 +106,7 @@ class FollowerReplacer:
                 f"Choose another replacement, because {other} is already a follower of this database.",
             )
         self._requested_replacements[follower], self.problem = other, ""
-        self._review_timer.review_requested_event.set()
+        self._membership_review_timer.review_requested_event.set()
         try:
             async with asyncio.timeout(limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS):
                 while follower in self._follower_names():
@@ -126,7 +126,7 @@ class FollowerReplacer:
     def _replacement_error(self, follower: str) -> Unreachable:
         """Return the `Unreachable` error that says why this follower cannot be replaced."""
         what = f"cannot replace {follower}"
-        if self.problem == _format_no_spare_problem(follower):
+        if self.problem == _describe_no_spare_follower(follower):
             return Unreachable(what, _NO_SPARE_FOLLOWER_MESSAGE, f"{_NO_SPARE_FOLLOWER_ADVICE}.")
         return Unreachable(what, self.problem)
 
@@ -179,26 +179,26 @@ class FollowerReplacer:
             is_another = former == outgoing and wanted not in ("", newcomer.follower)
             if leader.is_new_follower_progressing(newcomer, boottime()) and not is_another:
                 return ""
-            self._excluded_followers.add(newcomer.follower)
-        name = wanted or await self._choose_substitute(leader, outgoing)
+            self._failed_replacement_candidates.add(newcomer.follower)
+        name = wanted or await self._choose_replacement_follower(leader, outgoing)
         if not name:
-            return _format_no_spare_problem(outgoing.follower)
+            return _describe_no_spare_follower(outgoing.follower)
         try:
             reply = await self._send_request(name, m.Join(leader.database))
         except Error:
-            self._excluded_followers.add(name)
+            self._failed_replacement_candidates.add(name)
             raise
         if isinstance(reply, m.Joined):
             self._replicator.replace_member(outgoing, Member(name, reply.incarnation))
         return ""
 
-    async def _choose_substitute(self, leader: Leader, outgoing: Member) -> str:
+    async def _choose_replacement_follower(self, leader: Leader, outgoing: Member) -> str:
         stay = [one.follower for one in leader.members.current if one != outgoing]
         response = await self._registry_client.choose_replacement_follower(
-            leader.database, stay, (outgoing.follower, *self._excluded_followers)
+            leader.database, stay, (outgoing.follower, *self._failed_replacement_candidates)
         )
         if not response:
-            self._excluded_followers.clear()
+            self._failed_replacement_candidates.clear()
         return response
 
 
@@ -220,7 +220,7 @@ class MemberDiscovery:
     async def run(self) -> None:
         """Inspect the followers periodically, until a quorum has accepted the primary."""
         while not self._has_takeover_succeeded():
-            await asyncio.sleep(limits.MEMBER_LOOKUP_DELAY_SECONDS)
+            await asyncio.sleep(limits.MEMBERSHIP_LOOKUP_DELAY_SECONDS)
             if self._has_takeover_succeeded():
                 return
             inspections = (self._fetch_log_status(one) for one in sorted(await self._follower_names()))
@@ -235,14 +235,14 @@ class MemberDiscovery:
     async def _follower_names(self) -> set[str]:
         known: tuple[Member, ...] = self._takeover.members.all_members
         with contextlib.suppress(Error, TimeoutError):
-            async with asyncio.timeout(limits.MEMBER_LOOKUP_DELAY_SECONDS):
+            async with asyncio.timeout(limits.MEMBERSHIP_LOOKUP_DELAY_SECONDS):
                 registered = await self._registry_client.members_of(self._takeover.database)
                 known += registered.all_members if registered else ()
         return {one.follower for one in known}
 
     async def _fetch_log_status(self, follower: str) -> m.LogStatus | None:
         with contextlib.suppress(Error, TimeoutError):
-            async with asyncio.timeout(limits.MEMBER_LOOKUP_DELAY_SECONDS):
+            async with asyncio.timeout(limits.MEMBERSHIP_LOOKUP_DELAY_SECONDS):
                 response = await self._send_request(follower, m.InspectLog(self._takeover.database))
                 return response if isinstance(response, m.LogStatus) else None
         return None
@@ -258,12 +258,12 @@ class FollowerRejoiner:
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
         self._log_missing_since: dict[Member, float] = {}
-        self._review_timer = _MembershipReviewTimer(replicator)
+        self._membership_review_timer = _MembershipReviewTimer(replicator)
 
     async def run(self) -> None:
         """Periodically rejoin a follower that has lost its log, until cancelled."""
         while True:
-            await self._review_timer.wait_for_next_review()
+            await self._membership_review_timer.wait_for_next_review()
             leader = self._replicator.core.leader
             if leader is not None and not leader.members.incoming:
                 lost = self._member_to_rejoin(leader)
@@ -297,5 +297,5 @@ class FollowerRejoiner:
             self._replicator.replace_member(lost, Member(lost.follower, reply.incarnation))
 
 
-def _format_no_spare_problem(follower: str) -> str:
+def _describe_no_spare_follower(follower: str) -> str:
     return f"{_NO_SPARE_FOLLOWER_MESSAGE} to replace {follower}. {_NO_SPARE_FOLLOWER_ADVICE}"

@@ -97,7 +97,7 @@ class StartupGate:
         return self._require_dispatcher(database).track_as_query_in_flight(bookmark)
 
     @contextlib.asynccontextmanager
-    async def track_as_query_once_open(self, database_id: str) -> AsyncGenerator[None]:
+    async def wait_until_open_and_track_query(self, database_id: str) -> AsyncGenerator[None]:
         """Wait while the primary is opening, then count the block as a query in flight."""
         await self.wait_until_open(limits.PRIMARY_OPEN_WAIT_SECONDS)
         with self.track_as_query_in_flight(database_id, ""):

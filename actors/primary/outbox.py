@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from raylite.actors.core.chunk import parse_chunk_metadata
-from raylite.actors.core.entry_writer import NewChunk, WalChunk
+from raylite.actors.core.entry_writer import NewlyWrittenChunk, WalChunk
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.window import ChunkWindow
 from raylite.actors.platform import threads
@@ -20,21 +20,21 @@ _chunk_read_executor = DaemonExecutor(2, "chunks")
 
 Heartbeats queue behind these reads, so no file copy or export may use the threads.
 """
-AppendSender = Callable[[SendAppend, list[bytes]], None]
-OnChunksMissing = Callable[[str, int], None]
+SendAppendCallback = Callable[[SendAppend, list[bytes]], None]
+ChunksMissingCallback = Callable[[str, int], None]
 
 
 class PeerOutbox:
     """Sends append messages to one follower or replica, in order. Its queue is almost always empty.
 
     Chunks that are not in memory are read off the event loop. `window` holds the leader's recent log chunks, all of
-    them `NewChunk`s.
+    them `NewlyWrittenChunk`s.
     """
 
     def __init__(
-        self, window: ChunkWindow, send: AppendSender, missing: OnChunksMissing, spawn: SpawnTask
+        self, window: ChunkWindow, send: SendAppendCallback, missing: ChunksMissingCallback, spawn: SpawnTask
     ) -> None:
-        self._chunk_window, self._send_append, self._on_chunks_missing, self._spawn_task = (
+        self._recent_log_chunks, self._send_append, self._on_chunks_missing, self._spawn_task = (
             window,
             send,
             missing,
@@ -46,13 +46,14 @@ class PeerOutbox:
     def send_or_queue(self, ship: SendAppend) -> None:
         """Send an append message now, or queue it if its chunks must be read from disk or other messages wait."""
         if not self._queued_appends and (
-            ship.first_ordinal >= self._chunk_window.first_ordinal or ship.first_ordinal == ship.end_ordinal
+            ship.first_chunk_ordinal >= self._recent_log_chunks.first_ordinal
+            or ship.first_chunk_ordinal == ship.end_chunk_ordinal
         ):
-            made = self._chunk_window.run(ship.first_ordinal, ship.end_ordinal)
+            made = self._recent_log_chunks.run(ship.first_chunk_ordinal, ship.end_chunk_ordinal)
             chunks = [
                 one.data_source
                 for one in made
-                if isinstance(one, NewChunk) and isinstance(one.data_source, bytes)
+                if isinstance(one, NewlyWrittenChunk) and isinstance(one.data_source, bytes)
             ]
             if len(chunks) == len(made):
                 self._send_append(ship, chunks)
@@ -74,7 +75,7 @@ class PeerOutbox:
                 continue
             if chunks is None:
                 self.clear()
-                self._on_chunks_missing(ship.peer, ship.first_ordinal)
+                self._on_chunks_missing(ship.peer_id, ship.first_chunk_ordinal)
             else:
                 self._queued_appends.popleft()
                 self._send_append(ship, chunks)
@@ -83,11 +84,14 @@ class PeerOutbox:
     async def _load_chunks(self, ship: SendAppend) -> list[bytes] | None:
         """Load the message's chunks. Return None if a chunk has left the replication window or its WAL restarted."""
         chunks: list[bytes] = []
-        for ordinal in range(ship.first_ordinal, ship.end_ordinal):
-            if ordinal < self._chunk_window.first_ordinal:
+        for ordinal in range(ship.first_chunk_ordinal, ship.end_chunk_ordinal):
+            if ordinal < self._recent_log_chunks.first_ordinal:
                 return None
-            made, before = self._chunk_window.chunk_at(ordinal), self._chunk_window.position_before(ordinal)
-            assert isinstance(made, NewChunk), "the window holds only this primary's chunks"
+            made, before = (
+                self._recent_log_chunks.chunk_at(ordinal),
+                self._recent_log_chunks.position_before(ordinal),
+            )
+            assert isinstance(made, NewlyWrittenChunk), "the window holds only this primary's chunks"
             source = made.data_source
             if isinstance(source, WalChunk):
                 try:

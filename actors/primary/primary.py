@@ -13,7 +13,7 @@ import msgspec
 
 from raylite.actors.cold.access import describe_error_for_status
 from raylite.actors.core import messages as m
-from raylite.actors.core.entry_writer import EntryWriter, NewChunk
+from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import AdoptedLog
@@ -25,7 +25,7 @@ from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.features.vectors.indexing import VectorIndexScheduler
 from raylite.actors.hosting import ProcessContext
 from raylite.actors.platform.machine import boottime, token_hex, wall_seconds, wall_us
-from raylite.actors.platform.shutdown import SharedShutdown
+from raylite.actors.platform.shutdown import RunOnceShutdown
 from raylite.actors.ports.actors import InternalRegistryMethods
 from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.archiving import ArchiveManager
@@ -39,7 +39,7 @@ from raylite.actors.primary.hibernation import (
 )
 from raylite.actors.primary.members import FollowerRejoiner, FollowerReplacer, MemberDiscovery
 from raylite.actors.primary.opening import StartupGate
-from raylite.actors.primary.replay import ArchiveReplay, recover_file
+from raylite.actors.primary.replay import ArchiveReplay, recover_database_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.primary.resolution import ConflictResolver
 from raylite.actors.primary.restore_check import RestoreCheck
@@ -105,21 +105,24 @@ class Primary(ActorService):
         )
         self._directory: DatabaseDirectory | None = None
         self.replicator: Replicator | None = None
-        self._entry_writer: EntryWriter | None = None
+        self._log_entry_writer: LogEntryWriter | None = None
         self._primary_file: PrimaryFile | None = None
         self.archive_manager: ArchiveManager | None = None
         self._dispatcher: QueryDispatcher | None = None
         self._accepts_queries = False
-        self._transfer_handler: PrimaryTransferHandler | None = None
+        self._import_export_handler: PrimaryTransferHandler | None = None
         self._function_call_handler: CallJobFactory | None = None
         self._cursors: CursorManager | None = None
         self._follower_replacer: FollowerReplacer | None = None
         self._restore_check: RestoreCheck | None = None
-        self.watchers: LongPollServer | None = None
-        self.idleness = IdleTimer()
+        self.live_query_server: LongPollServer | None = None
+        self.idle_timer = IdleTimer()
         self._opened_at, self._corruption_problem = 0.0, ""
         self._was_file_rebuilt_after_corruption = False
-        self._restart_timer, self._shared_shutdown = QuiescedPrimaryRestartTimer(self), SharedShutdown()
+        self._restart_after_quiesce_timer, self._run_once_shutdown = (
+            QuiescedPrimaryRestartTimer(self),
+            RunOnceShutdown(),
+        )
         self._file_generation: DatabaseFileGeneration | None = None
         self._startup_gate = StartupGate(config.database, config.database_id, self._current_epoch)
         self.time_travel = TimeTravel(
@@ -153,7 +156,7 @@ class Primary(ActorService):
                     if not self.is_guest:
                         response = self._dispatcher.submit(payload, caller=connection)
                     else:
-                        response = self._submit_hosted_query(self._dispatcher, payload, connection)
+                        response = self._submit_query_as_guest(self._dispatcher, payload, connection)
                     return response.result() if response.done() else response
                 return self._submit_when_open(payload, connection)
             case m.Follow(database=self.config.database_id) if (
@@ -166,36 +169,36 @@ class Primary(ActorService):
             case _ if isinstance(payload, CursorRequest):
                 if self._cursors is None:
                     raise NotPrimary(self.config.database, self._current_epoch())
-                self.idleness.reset()
+                self.idle_timer.reset()
                 return self._cursors.handle_request(payload)
-            case _ if isinstance(payload, TransferRequest) and self._transfer_handler is not None:
-                self.idleness.reset()
-                return self._transfer_handler.handle_request(payload, connection)
+            case _ if isinstance(payload, TransferRequest) and self._import_export_handler is not None:
+                self.idle_timer.reset()
+                return self._import_export_handler.handle_request(payload, connection)
             case _:
                 raise NotPrimary(self.config.database, self._current_epoch())
 
     def _submit_live_query(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
         if query.database != self.config.database_id:
             raise NotPrimary(self.config.database, self._current_epoch())
-        self.idleness.reset()
-        if self.watchers is None:
-            self.watchers = LongPollServer(
+        self.idle_timer.reset()
+        if self.live_query_server is None:
+            self.live_query_server = LongPollServer(
                 self,
-                self.process_context.live_query_budget,
-                self._get_log_progress,
-                self.idleness,
+                self.process_context.live_query_cpu_budget,
+                self._get_commit_position_and_history,
+                self.idle_timer,
                 primary=True,
             )
-        return self.watchers.submit(query, watch)
+        return self.live_query_server.submit(query, watch)
 
-    def _get_log_progress(self) -> tuple[Bookmark, LogHistory]:
+    def _get_commit_position_and_history(self) -> tuple[Bookmark, LogHistory]:
         """Return the commit index and the log's history for live queries, or raise if the primary is not open."""
         position, history = self.position, self.replicator.core.log_history if self.replicator else None
         if not self._accepts_queries or position is None or history is None:
             raise self._startup_gate.open_error or NotPrimary(self.config.database, self._current_epoch())
         return position, history
 
-    def _submit_hosted_query(
+    def _submit_query_as_guest(
         self, dispatcher: QueryDispatcher, query: Query, caller: Connection | None
     ) -> DeferredReply[Answer | Failure]:
         """Submit a query on a hosted primary. For a read, renew the lease while the read runs."""
@@ -226,7 +229,7 @@ class Primary(ActorService):
         """Return the queries in progress, idle transactions and running cursors, each with its start time."""
         in_flight = self._dispatcher.queries_in_flight if self._dispatcher else ()
         return (
-            *self.idleness.queries_in_progress.values(),
+            *self.idle_timer.queries_in_progress.values(),
             *in_flight,
             *(self._cursors.running_queries if self._cursors else ()),
         )
@@ -258,7 +261,7 @@ class Primary(ActorService):
                 self._follower_replacer.problem if self._follower_replacer else "",
                 self._restore_check.problem if self._restore_check else "",
             ],
-            self.idleness.idle_seconds,
+            self.idle_timer.idle_seconds,
             self.query_responder.query_totals,
         )
         size = self._primary_file.engine.cached_size_bytes if self._primary_file else 0
@@ -267,7 +270,7 @@ class Primary(ActorService):
     async def _submit_when_open(self, query: Query, caller: Connection | None = None) -> Answer | Failure:
         """Respond to a time-travel query, or to a query that arrived before the primary was open."""
         began = boottime()
-        with self.idleness.track_query(query):
+        with self.idle_timer.track_query(query):
             await self._startup_gate.wait_until_open(min(query.seconds, limits.PRIMARY_OPEN_WAIT_SECONDS))
             if query.at:
                 if self.replicator is not None:
@@ -293,7 +296,7 @@ class Primary(ActorService):
             else await self.replicator.read_log(position)
         )
 
-    def registrar(self) -> InternalRegistryMethods:
+    def registry_client(self) -> InternalRegistryMethods:
         """Return the client through which this primary calls the registry.
 
         The primary of the registry's own database overrides this, because it runs inside the registry.
@@ -410,9 +413,11 @@ class Primary(ActorService):
         )
         if self.is_fenced:  # a takeover would fence the rightful primary
             return
-        self._was_file_rebuilt_after_corruption = self._directory.is_invalidated()
+        self._was_file_rebuilt_after_corruption = self._directory.is_database_file_invalidated()
         spool = Spool(self._directory.spool_folder, clear=False)
-        self._transfer_handler = PrimaryTransferHandler(self.name, self.region, spool, self._startup_gate)
+        self._import_export_handler = PrimaryTransferHandler(
+            self.name, self.region, spool, self._startup_gate
+        )
         self._cursors = CursorManager(
             config.database,
             spool.folder,
@@ -420,25 +425,32 @@ class Primary(ActorService):
             self.query_responder,
             self._startup_gate.report_corruption,
         )
-        self.idleness.busy_checks += self._transfer_handler.has_open_transfers, self._cursors.has_open_cursors
+        self.idle_timer.is_busy_callbacks += (
+            self._import_export_handler.has_open_transfers,
+            self._cursors.has_open_cursors,
+        )
         core = create_primary_core(
             config, self._directory, self.settings.config.lease_seconds, hosted=self.is_guest
         )
         self.replicator = Replicator(self, self, core)
-        self.spawn(MemberDiscovery(core.takeover, self.registrar(), self.request_over_new_connection).run())
+        self.spawn(
+            MemberDiscovery(core.takeover, self.registry_client(), self.request_over_new_connection).run()
+        )
 
     def begin_epoch(self, adopted: AdoptedLog) -> None:
         """Append the new epoch's first log entry, once a quorum of followers has accepted this primary.
 
         The entry continues the log that was chosen in the takeover.
         """
-        self._entry_writer = EntryWriter(adopted.epoch, adopted.tail, adopted.tail_time_us, self._time_us)
-        self._replicate_chunks([self._entry_writer.create_empty_entry()])
+        self._log_entry_writer = LogEntryWriter(
+            adopted.epoch, adopted.tail, adopted.tail_time_us, self._time_us
+        )
+        self._replicate_chunks([self._log_entry_writer.create_empty_entry()])
 
     def _time_us(self) -> int:
         """Return the timestamp for new log entries, from the clock on which most followers agree."""
         leader = self.replicator.core.leader if self.replicator else None
-        clock_us = leader.clock_offset_us if leader else None
+        clock_us = leader.monotonic_to_unix_offset_us if leader else None
         return wall_us() if clock_us is None else clock_us + int(boottime() * 1e6)
 
     def start_log_replay(self, position: Bookmark) -> None:
@@ -452,14 +464,14 @@ class Primary(ActorService):
         assert self._directory is not None, "the directory is claimed first"
         assert self._cursors is not None, "the cursors are created with the directory"
         assert self.replicator is not None, "the replicator asks for the replay"
-        assert self._entry_writer is not None, "the first entry is made first"
+        assert self._log_entry_writer is not None, "the first entry is made first"
         database_id, read = self.config.database_id, partial(self.replicator.read_log, committed=True)
         advance = ArchiveReplay(self.settings, database_id, position)
-        replay = partial(recover_file, read, advance, self._directory, database_id, position)
+        replay = partial(recover_database_file, read, advance, self._directory, database_id, position)
         generation, self._primary_file = await recover_and_open_file(
             self.name,
             replay,
-            partial(self._open_primary_file, self._entry_writer),
+            partial(self._open_primary_file, self._log_entry_writer),
             self._workers,
             self._startup_gate.on_open_failed,
         )
@@ -479,7 +491,13 @@ class Primary(ActorService):
         report_corruption = partial(self._handle_corruption, generation)
         config = self.settings.config
         self._function_call_handler = CallJobFactory(
-            CallContext(self.config.database, self.name, self.region, config, self.process_context.functions)
+            CallContext(
+                self.config.database,
+                self.name,
+                self.region,
+                config,
+                self.process_context.function_process_pool,
+            )
         )
         indexing = VectorIndexScheduler(database_id, self._primary_file, self._startup_gate, self.spawn)
         self._dispatcher = QueryDispatcher(
@@ -488,7 +506,7 @@ class Primary(ActorService):
             self._primary_file,
             self._workers,
             self._chunk_handoff,
-            self.idleness,
+            self.idle_timer,
             self.archive_manager,
             self._cursors,
             report_corruption,
@@ -508,7 +526,7 @@ class Primary(ActorService):
         """Start the tasks that repair followers, keep a spare worker process, upload the log and check restores."""
         registered = self.config.members if self.is_guest else None
         self._follower_replacer = FollowerReplacer(
-            replicator, self.registrar(), self.request_over_new_connection, registered
+            replicator, self.registry_client(), self.request_over_new_connection, registered
         )
         self.spawn(FollowerRejoiner(replicator).run())
         self.spawn(self._follower_replacer.run())
@@ -521,7 +539,7 @@ class Primary(ActorService):
             )
             self.spawn(self._restore_check.run())
 
-    def _open_primary_file(self, writer: EntryWriter, generation: DatabaseFileGeneration) -> PrimaryFile:
+    def _open_primary_file(self, writer: LogEntryWriter, generation: DatabaseFileGeneration) -> PrimaryFile:
         return PrimaryFile(
             generation,
             writer,
@@ -545,7 +563,7 @@ class Primary(ActorService):
                 f"the database is still corrupt after the primary rebuilt its file: {cause}. "
                 "Recover an earlier state with `raylite time-travel restore` or `raylite fork`"
             )
-            if self._dispatcher is None or not self._dispatcher.writer.has_lost_commit:
+            if self._dispatcher is None or not self._dispatcher.writer.has_unlogged_commit:
                 return
         generation.invalidate()
         self.environment.crash(error)
@@ -555,7 +573,7 @@ class Primary(ActorService):
         seconds = self.settings.hibernate_seconds
         if seconds and not self.is_guest:  # the registry learns of an idle hosted primary from its host
             registrar = self.environment.peers.internal_registry_proxy(2 * limits.QUIESCE_TIMEOUT_SECONDS)
-            self.spawn(request_hibernation(self.idleness, registrar, self.config.database_id, seconds))
+            self.spawn(request_hibernation(self.idle_timer, registrar, self.config.database_id, seconds))
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
         """Stop serving before a hibernation or deletion. If cold storage is on, upload every committed entry to it.
@@ -583,7 +601,7 @@ class Primary(ActorService):
                 if leader is not None and self._follower_replacer is not None
                 else None
             )
-        if leader is None or self.idleness.idle_seconds < idle_seconds:
+        if leader is None or self.idle_timer.idle_seconds < idle_seconds:
             return None
         if (
             self.settings.cold and self.archive_manager is None
@@ -597,21 +615,21 @@ class Primary(ActorService):
             )
         if (
             not await upload_and_check_idle(leader, self.archive_manager)
-            or self.idleness.idle_seconds < idle_seconds
+            or self.idle_timer.idle_seconds < idle_seconds
         ):
             return None
         if compacts and self.replicator is not None and self.archive_manager is not None:
             self.replicator.compact_follower_logs(leader.commit_position)
         self.fence()
-        self._restart_timer.start()
-        await self._shared_shutdown.run(self._close)
+        self._restart_after_quiesce_timer.start()
+        await self._run_once_shutdown.run(self._close)
         return leader.members
 
     async def _stop_and_upload_log(self, leader: Leader) -> Members:
         """Stop serving, and return once cold storage has every acknowledged write. Raises `Unreachable`."""
         self._startup_gate.close()
         self._stop_queries()
-        self._restart_timer.start()
+        self._restart_after_quiesce_timer.start()
         if self.archive_manager is not None:
             await self.archive_manager.flush(leader.commit_position)
         return leader.members
@@ -620,9 +638,9 @@ class Primary(ActorService):
         """Have the writer create a log entry that changes the membership, so that it is ordered with the writes."""
         assert self._primary_file is not None, "the core proposes nothing before the file is open"
         assert self._dispatcher is not None, "the dispatcher is created with the file"
-        self.spawn(self._propose(self._dispatcher.writer, self._primary_file, members))
+        self.spawn(self._log_membership_change(self._dispatcher.writer, self._primary_file, members))
 
-    async def _propose(self, writer: Writer, file: PrimaryFile, members: Members) -> None:
+    async def _log_membership_change(self, writer: Writer, file: PrimaryFile, members: Members) -> None:
         with contextlib.suppress(Unreachable):  # the writer has closed; the next primary continues the change
             await writer.run_maintenance(partial(file.log_membership_change, members))
 
@@ -634,8 +652,8 @@ class Primary(ActorService):
             self._dispatcher.on_committed()
         if self.archive_manager is not None:
             self.archive_manager.on_committed()
-        if self.watchers is not None:
-            self.watchers.on_commit()
+        if self.live_query_server is not None:
+            self.live_query_server.on_commit()
 
     def on_fenced(self, epoch: int) -> None:
         """Terminate this actor without a restart, because another primary has taken over."""
@@ -672,8 +690,8 @@ class Primary(ActorService):
         self._stop_queries()
         if self._cursors is not None:
             self._cursors.stop()
-        if self.watchers is not None:
-            self.watchers.stop()
+        if self.live_query_server is not None:
+            self.live_query_server.stop()
         if self.archive_manager is not None:
             self.archive_manager.fence()
         super().fence()
@@ -687,16 +705,16 @@ class Primary(ActorService):
 
     async def stop(self) -> None:
         """Fence the primary, release its lease, close its file and unlock its directory, in that order."""
-        self._restart_timer.close()
+        self._restart_after_quiesce_timer.close()
         self.fence()
-        await self._shared_shutdown.run(self._close)
+        await self._run_once_shutdown.run(self._close)
 
     async def _close(self) -> None:
         if self.replicator is not None:
             await self.replicator.release_lease()
         await super().stop()
-        if self._transfer_handler is not None:
-            await self._transfer_handler.stop()
+        if self._import_export_handler is not None:
+            await self._import_export_handler.stop()
         if self._dispatcher is not None:
             await self._dispatcher.close()
         if self._cursors is not None:
@@ -705,11 +723,11 @@ class Primary(ActorService):
         if file is not None:
             await self._workers.run(file.close)
         await self._workers.stop()
-        await self.process_context.release()
+        await self.process_context.stop_unless_shared()
         if self._directory is not None:
             self._directory.unlock()
 
-    def _replicate_chunks(self, chunks: Sequence[NewChunk]) -> None:
+    def _replicate_chunks(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
         if self.replicator is None:
             return
         if chunks:

@@ -9,7 +9,7 @@ from functools import partial
 
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import RevocableArchiveAccess
-from raylite.actors.cold.catch_up import catch_up, catch_up_to
+from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry
 from raylite.actors.core import messages as m
 from raylite.actors.platform import threads
 from raylite.actors.storage.directory import DatabaseDirectory
@@ -40,7 +40,7 @@ class ArchiveReplay:
         access = RevocableArchiveAccess(self._settings, self._database_id)
         archive = access.open_archive()
         job = (
-            partial(catch_up_to, archive, generation, goal)
+            partial(catch_up_file_to_entry, archive, generation, goal)
             if goal
             else partial(catch_up, archive, generation, self._max_position)
         )
@@ -55,7 +55,7 @@ class ArchiveReplay:
         return future.result()
 
 
-async def recover_file(
+async def recover_database_file(
     read: ChunkReader,
     catch_up: ArchiveReplay,
     directory: DatabaseDirectory,

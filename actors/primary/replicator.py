@@ -12,8 +12,8 @@ from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
 from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
 from raylite.actors.core.chunk import parse_chunks_metadata
-from raylite.actors.core.entry_writer import NewChunk
-from raylite.actors.core.gate import HeldResponse, Respond
+from raylite.actors.core.entry_writer import NewlyWrittenChunk
+from raylite.actors.core.gate import Respond, ResponseAwaitingCommit
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.progress import PeerState, follower_peer_id
 from raylite.actors.core.sending import SendAppend
@@ -70,13 +70,13 @@ class Replicator:
         self, service: ActorService, owner: ReplicatorOwner, primary_core: core.PrimaryStateMachine
     ) -> None:
         self.core, self.write_batcher = primary_core, service.write_batcher
-        self._service, self._owner = service, owner
+        self._primary_actor, self._owner = service, owner
         self._follower_links: dict[str, ReconnectingActorLink] = {}
         self._outboxes: dict[str, PeerOutbox] = {}
         self._replica_connections: dict[str, Connection] = {}
         self._replicas_with_epoch_table: set[str] = set()
-        self._last_commit_us = 0
-        self.is_idle, self._wake_event = False, asyncio.Event()
+        self._last_commit_time_us = 0
+        self.is_idle, self._tick_loop_wake_event = False, asyncio.Event()
         self.membership_review_events: list[asyncio.Event] = []
         self._compaction_requester = CompactionRequester(self.core, self._get_follower_link)
         self.read_log = LogReader(primary_core, self._get_follower_link).read
@@ -85,7 +85,7 @@ class Replicator:
 
     # Events from the database
 
-    def replicate(self, chunks: Sequence[NewChunk]) -> None:
+    def replicate(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
         """Replicate new chunks, which must be in log order."""
         self._execute_effects(self.core.replicate(chunks, boottime()))
 
@@ -93,7 +93,7 @@ class Replicator:
         """Tell the state machine that the primary has replayed the log into its database file during startup."""
         self._execute_effects(self.core.on_replay_finished())
 
-    def hold_response_until_committed(self, waiting: HeldResponse) -> None:
+    def hold_response_until_committed(self, waiting: ResponseAwaitingCommit) -> None:
         """Hold the response of a finished query until everything that the query may have seen is committed."""
         self._execute_effects(self.core.on_query_finished(waiting, boottime()))
 
@@ -151,7 +151,7 @@ class Replicator:
             deadline = now + limits.PEER_UNRESPONSIVE_SECONDS
             on_release: _SendResponseCallback = lambda bookmark, error: decided.set()  # noqa: E731
             self.hold_response_until_committed(
-                HeldResponse(on_release, leader.commit_position, False, deadline)
+                ResponseAwaitingCommit(on_release, leader.commit_position, False, deadline)
             )
             await decided.wait()
         return leader is not None and leader.holds_lease(boottime())
@@ -170,9 +170,9 @@ class Replicator:
         if leader is None:
             return False
         return leader.commit_index.uncommitted_chunk_count > 0 or any(
-            not one.is_responsive(boottime()) or self._compaction_requester.is_unacknowledged(one.id)
+            not one.is_responsive(boottime()) or self._compaction_requester.is_awaiting_ack_from(one.id)
             for one in leader.peers.values()
-            if one.member is not None and one.member.follower == follower
+            if one.follower_member is not None and one.follower_member.follower == follower
         )
 
     def request_membership_review(self) -> None:
@@ -217,14 +217,14 @@ class Replicator:
         except Error:
             del self._replica_connections[peer]
             raise
-        self._service.spawn(self._wait_for_replica_disconnect(peer, connection))
+        self._primary_actor.spawn(self._wait_for_replica_disconnect(peer, connection))
         self._execute_effects(effects)
 
     def _get_follower_link(self, member: Member) -> ReconnectingActorLink:
         peer = follower_peer_id(member)
         if peer not in self._follower_links:
             self._follower_links[peer] = ReconnectingActorLink(
-                self._service,
+                self._primary_actor,
                 member.follower,
                 on_up=lambda connection: self._on_peer_connected(peer),
                 on_down=lambda: self._on_peer_disconnected(peer),
@@ -269,14 +269,14 @@ class Replicator:
                     cast("_SendResponseCallback", effect.token)(effect.bookmark, effect.error)
                 case SendAppend():
                     self.write_batcher.flush()
-                    if effect.peer not in self._outboxes:
+                    if effect.peer_id not in self._outboxes:
                         assert self.core.leader is not None, "only a leader ships chunks"
                         window = self.core.leader.chunk_window
                         outbox = PeerOutbox(
-                            window, self._send_append, self._on_chunks_missing, self._service.spawn
+                            window, self._send_append, self._on_chunks_missing, self._primary_actor.spawn
                         )
-                        self._outboxes[effect.peer] = outbox
-                    self._outboxes[effect.peer].send_or_queue(effect)
+                        self._outboxes[effect.peer_id] = outbox
+                    self._outboxes[effect.peer_id].send_or_queue(effect)
                 case SendPromiseRequest():
                     self._send_promise_request(effect)
                 case ForwardChunks():
@@ -285,10 +285,10 @@ class Replicator:
                     self._request_chunks(effect)
                 case SendRebase():
                     self._send_rebase(effect)
-                case lead.SendDiverged():
-                    self._disconnect_diverged_replica(effect.peer)
+                case lead.NotifyReplicaOfDivergence():
+                    self._disconnect_diverged_replica(effect.peer_id)
                 case lead.Committed():
-                    self._last_commit_us = wall_us()
+                    self._last_commit_time_us = wall_us()
                     self._owner.on_committed()
                 case _:
                     self._forward_effect_to_owner(effect)
@@ -297,7 +297,7 @@ class Replicator:
 
     def _leave_idle_state(self) -> None:
         self.is_idle = False
-        self._wake_event.set()
+        self._tick_loop_wake_event.set()
         for link in self._follower_links.values():
             link.request_connection()
 
@@ -326,10 +326,10 @@ class Replicator:
 
     def _send_append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
         leader = self.core.leader
-        peer = effect.peer
+        peer = effect.peer_id
         if leader is None or peer not in leader.peers or self.core.phase is core.PrimaryPhase.OVER:
             return
-        member = leader.peers[peer].member
+        member = leader.peers[peer].follower_member
         if member is None:
             connection = self._replica_connections.get(peer)
         else:
@@ -355,7 +355,7 @@ class Replicator:
             chunks,
             effect.end_position,
             effect.commit_position,
-            self._last_commit_us,
+            self._last_commit_time_us,
             epochs,
             newest,
             self.core.has_on_demand_heartbeats,
@@ -377,17 +377,21 @@ class Replicator:
         if not isinstance(reply, m.FollowerReply):
             reply = m.NoSuchLog(self.core.database_id, 0)
         chunks = parse_chunks_metadata(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
-        self._execute_effects(self.core.on_fetch_reply(effect.peer, reply, chunks, boottime()))
+        self._execute_effects(self.core.on_fetch_reply(effect.peer_id, reply, chunks, boottime()))
 
     def _send_rebase(self, effect: SendRebase) -> None:
         leader = self.core.leader
-        member = leader.peers[effect.peer].member if leader and effect.peer in leader.peers else None
+        member = (
+            leader.peers[effect.peer_id].follower_member
+            if leader and effect.peer_id in leader.peers
+            else None
+        )
         if leader is not None and member is not None:
             message = m.Rebase(
                 leader.database, member.incarnation, effect.message_number, leader.epoch, effect.new_log_base
             )
             self._get_follower_link(member).post_request(
-                message, lambda reply: self._on_peer_response(effect.peer, reply)
+                message, lambda reply: self._on_peer_response(effect.peer_id, reply)
             )
 
     def _disconnect_diverged_replica(self, peer: str) -> None:
@@ -424,8 +428,8 @@ class Replicator:
         leader = self.core.leader
         if not self.core.needs_tick(boottime()):
             self.is_idle = True
-            self._wake_event.clear()
-            await self._wake_event.wait()
+            self._tick_loop_wake_event.clear()
+            await self._tick_loop_wake_event.wait()
         elif leader is not None and leader.is_repairing_follower:
             self.request_membership_review()
 

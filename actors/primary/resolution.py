@@ -13,7 +13,7 @@ from raylite.actors.features.files.transfers import BookmarkedSnapshot
 from raylite.actors.platform import log, threads
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import ArchiveManager
-from raylite.actors.primary.replay import ArchiveReplay, recover_file
+from raylite.actors.primary.replay import ArchiveReplay, recover_database_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory
@@ -30,7 +30,7 @@ class ConflictResolver:
     """
 
     def __init__(self, service: ActorService, replicator: Replicator) -> None:
-        self._service, self._replicator, self._primary_core = service, replicator, replicator.core
+        self._primary_actor, self._replicator, self._primary_core = service, replicator, replicator.core
 
     def unblock_takeover(self) -> list[str]:
         """Let a starting primary take over although its followers lack a committed entry, which is then lost."""
@@ -38,9 +38,9 @@ class ConflictResolver:
         if not takeover.is_blocked_on_absent_members:
             return []
         messages = self._write_audit_record(
-            f"accepted the loss of the missing log entries up to {takeover.required_position}"
+            f"accepted the loss of the missing log entries up to {takeover.min_adoptable_log_position}"
         )
-        takeover.set_required_position(None)
+        takeover.set_min_adoptable_position(None)
         return [messages]
 
     async def reset_conflicting_followers(self, others: Sequence[str]) -> list[str]:
@@ -54,7 +54,7 @@ class ConflictResolver:
             raise NotPrimary(self._primary_core.name, self._primary_core.epoch)
         followers = sorted({*others, *(one.follower for one in self._primary_core.followers_to_connect)})
         inspect = m.InspectLog(self._primary_core.database_id)
-        requests = (self._service.request_over_new_connection(one, inspect) for one in followers)
+        requests = (self._primary_actor.request_over_new_connection(one, inspect) for one in followers)
         answers = await asyncio.gather(*requests, return_exceptions=True)
         # The entries of a newer primary would look like a conflict.
         if not await self._replicator.has_lease():
@@ -70,10 +70,10 @@ class ConflictResolver:
                 messages.append(
                     self._write_audit_record(
                         f"saved the conflicting data of {follower} as {path} on "
-                        f"{self._service.environment.node_address()}"
+                        f"{self._primary_actor.environment.node_address()}"
                     )
                 )
-                await self._service.request_over_new_connection(
+                await self._primary_actor.request_over_new_connection(
                     follower, m.Join(holding.database, former=holding.incarnation)
                 )
         return messages
@@ -95,7 +95,7 @@ class ConflictResolver:
         if foreign.epoch >= leader.epoch:
             await self._restart_above_epoch(foreign.epoch)
             raise NotPrimary(self._primary_core.name, self._primary_core.epoch)
-        await archiving.restart_from_snapshot(take_snapshot)
+        await archiving.restart_archive_from_snapshot(take_snapshot)
         return [
             self._write_audit_record(
                 f"resumed uploads to cold storage, superseding the conflicting history that ends at {foreign}"
@@ -114,16 +114,16 @@ class ConflictResolver:
         self._replicator.stop()  # or the promises would fence this primary, and a fenced primary is not restarted
         try:
             requests = (
-                self._service.request_over_new_connection(
+                self._primary_actor.request_over_new_connection(
                     one.follower, m.Promise(core.database_id, one.incarnation, 0, epoch, core.directory_id)
                 )
                 for one in core.members.all_members
             )
             await asyncio.gather(*requests, return_exceptions=True)
         finally:
-            self._service.crash_soon(
+            self._primary_actor.crash_soon(
                 Unreachable(
-                    self._service.name,
+                    self._primary_actor.name,
                     "the primary is restarting in a higher epoch to resume uploads to cold storage",
                 )
             )
@@ -138,12 +138,12 @@ class ConflictResolver:
             request = m.ReadChunks(
                 holding.database, holding.incarnation, after, limits.FOLLOWER_LOG_READ_BYTES
             )
-            reply = await self._service.request_over_new_connection(follower, request)
+            reply = await self._primary_actor.request_over_new_connection(follower, request)
             if not isinstance(reply, m.Chunks | m.PositionNotFound):
                 raise Unreachable(follower, "the follower no longer has the conflicting log")
             return reply
 
-        folder = self._service.data_subdirectory("lost")
+        folder = self._primary_actor.data_subdirectory("lost")
         target, scratch = (
             folder / f"{self._primary_core.name}-{holding.tail}.sqlite",
             folder / f"scratch-{token_hex(8)}",
@@ -153,8 +153,10 @@ class ConflictResolver:
                 DatabaseDirectory.create_and_lock, scratch, 0.0, discard=DatabaseDirectory.unlock
             )
             try:
-                advance = ArchiveReplay(self._service.settings, holding.database, holding.tail)
-                generation = await recover_file(read, advance, directory, holding.database, holding.tail)
+                advance = ArchiveReplay(self._primary_actor.settings, holding.database, holding.tail)
+                generation = await recover_database_file(
+                    read, advance, directory, holding.database, holding.tail
+                )
                 await threads.run_in_thread(_move_durably, generation.database_path, target)
             finally:
                 directory.unlock()
@@ -163,7 +165,7 @@ class ConflictResolver:
 
     def _write_audit_record(self, text: str) -> str:
         log.write_audit_record(
-            log.AuditRecord("", f"resolve: {text}", self._primary_core.name, log.AUDIT_OUTCOME_DONE)
+            log.AuditRecord("", f"resolve: {text}", self._primary_core.name, log.AUDIT_OUTCOME_SUCCEEDED)
         )
         return text
 

@@ -39,7 +39,9 @@ def create_primary_core(
         with contextlib.suppress(Corrupt, OSError):  # the takeover then has one more round trip
             record = directory.read_file_metadata()
             if record is not None and record.database_id == config.database_id:
-                core.takeover.start_above_epoch((record.goal or record.applied_position).epoch)
+                core.takeover.start_above_epoch(
+                    (record.replay_target_position or record.applied_position).epoch
+                )
     return core
 
 

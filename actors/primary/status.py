@@ -86,7 +86,7 @@ def _describe_takeover_problem(core: PrimaryStateMachine | None) -> str:
         return f"waiting briefly for {absent}, because other followers have restarted"
     return (
         "the database stays closed to prevent data loss: log entry "
-        f"{core.takeover.required_position} was committed, but the "
+        f"{core.takeover.min_adoptable_log_position} was committed, but the "
         f"followers that respond do not have it. A disk may have been restored from a snapshot. Start {absent}, or "
         f"accept the loss with `raylite resolve {core.name}`"
     )
@@ -96,7 +96,11 @@ def _list_replication_problems(core: PrimaryStateMachine | None, now: float) -> 
     if core is None or core.leader is None:
         return [_describe_takeover_problem(core)]
     leader = core.leader
-    followers = [(one, one.member.follower) for one in leader.peers.values() if one.member is not None]
+    followers = [
+        (one, one.follower_member.follower)
+        for one in leader.peers.values()
+        if one.follower_member is not None
+    ]
     silent = [
         name for one, name in followers if not one.is_responsive(now) and not one.conflicting_commit_position
     ]
@@ -106,7 +110,7 @@ def _list_replication_problems(core: PrimaryStateMachine | None, now: float) -> 
             f"data loss: {member.follower} holds committed log entries up to {position} that this database lacks. "
             f"The follower keeps its log and stores no new writes. Run `raylite resolve {core.name}` to save the "
             "follower's data as a SQLite file"
-            for member, position in leader.conflicting_commits.items()
+            for member, position in leader.conflicting_follower_commits.items()
         ),
         *(f"{one} does not respond. Check that its node is running and reachable" for one in silent),
         *(

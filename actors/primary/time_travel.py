@@ -134,7 +134,7 @@ class TimeTravel:
         self._spawn_task(_remove_unused_clone_later(primary_directory))
         with contextlib.suppress(Error, OSError):
             await threads.run_in_thread(
-                DatabaseFileGeneration.seed_directory, primary_directory, fork_id, base, snapshot.clone
+                DatabaseFileGeneration.prepopulate_directory, primary_directory, fork_id, base, snapshot.clone
             )
 
     async def take_current_snapshot(self) -> BookmarkedSnapshot:
@@ -149,7 +149,9 @@ class TimeTravel:
         """
         taken = await self.take_current_snapshot()
         try:
-            found = await self._require_archive().verify(taken.snapshot, taken.bookmark)
+            found = await self._require_archive().compare_snapshot_with_archive(
+                taken.snapshot, taken.bookmark
+            )
         finally:
             taken.snapshot.close()
         if isinstance(found, Corrupt):
@@ -173,4 +175,4 @@ class TimeTravel:
 async def _remove_unused_clone_later(primary_directory: Path) -> None:
     await asyncio.sleep(limits.UNUSED_FORK_FILE_EXPIRY_SECONDS)
     with contextlib.suppress(OSError):
-        await threads.run_in_thread(DatabaseFileGeneration.remove_unused_seeded_directory, primary_directory)
+        await threads.run_in_thread(DatabaseFileGeneration.remove_unused_prepopulated_dir, primary_directory)

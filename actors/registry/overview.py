@@ -16,18 +16,18 @@ from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unavailable
-from raylite.policies.placement.followers import crowded, tolerated_node_losses
+from raylite.policies.placement.followers import followers_sharing_nodes, tolerated_node_losses
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.status import SystemOverview
 from raylite.policies.system import REGISTRY_ACTOR_NAME, FollowerLocation
 
-MAX_CHECKED_DATABASES: Final = 100
+MAX_DATABASES_PROBED_PER_OVERVIEW: Final = 100
 """Maximum number of databases whose followers are queried to build an overview, besides the dedicated databases.
 
 For the other databases, the overview uses the results of `FollowerLogAudit`.
 """
-_FIRST_AUDIT_WAIT_SECONDS: Final = 2.0
+_FIRST_LOG_AUDIT_WAIT_SECONDS: Final = 2.0
 """Time that an overview waits for a new registry's first audit of all databases' followers."""
 
 DialFollower = Callable[[str], Awaitable[Connection]]
@@ -48,16 +48,16 @@ class ClusterOverviewBuilder:
         dial: DialFollower,
     ) -> None:
         self._databases, self._node_surveyor, self._follower_client = databases, surveyor, followers
-        self._follower_audit, self._dial = audit, dial
+        self._follower_audit, self._dial_follower = audit, dial
         self._first_catalogue_page: Sequence[DatabaseEntry] = ()
         self._database_count = 0
-        self._has_assumed_no_fault_tolerance = False
+        self._has_reported_before_first_audit = False
         self._cached_fault_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
 
     @property
     def incomplete_audit_warning(self) -> str:
         """A warning if an overview reported no fault tolerance because the first audit is still running, or else ""."""
-        if self._has_assumed_no_fault_tolerance and not self._follower_audit.first_scan_done.is_set():
+        if self._has_reported_before_first_audit and not self._follower_audit.first_scan_done.is_set():
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""
 
@@ -76,23 +76,23 @@ class ClusterOverviewBuilder:
         if has_quorum:
             with contextlib.suppress(Unavailable):
                 self._first_catalogue_page, self._database_count = (
-                    await catalogue.list_page("", MAX_CHECKED_DATABASES),
+                    await catalogue.list_page("", MAX_DATABASES_PROBED_PER_OVERVIEW),
                     await catalogue.count(),
                 )
         is_covered = (
             self._database_count <= len(self._first_catalogue_page) or await self._wait_for_first_audit()
         )
-        dedicated = [awake.entries_by_name[name] for name in sorted(awake.dedicated_names)]
+        dedicated = [awake.entries_by_name[name] for name in sorted(awake.dedicated_database_names)]
         entries = [one for one in (*self._first_catalogue_page, *dedicated) if one.members is not None]
         running = {one.database_id: one.members for one in entries if one.members and not one.is_hibernating}
         audited = (
-            self._follower_audit.log_holder_sets
+            self._follower_audit.follower_sets_holding_logs
             if self._database_count > len(self._first_catalogue_page)
             else set[frozenset[str]]()
         )
         asleep = [one for one in entries if one.is_hibernating]
         found, missing, responding = await asyncio.gather(
-            find_followers_holding_logs(self._dial, running | {registry_id: members}),
+            find_followers_holding_logs(self._dial_follower, running | {registry_id: members}),
             find_missing_logs(self._follower_client.send_request, asleep),
             self._follower_client.find_responsive_followers(
                 [site.follower for site in present] if audited else ()
@@ -112,7 +112,7 @@ class ClusterOverviewBuilder:
             )
         tolerated, is_crowded = self._cached_fault_tolerance[1]
         if not is_covered:
-            tolerated, self._has_assumed_no_fault_tolerance = min(tolerated, 0), True
+            tolerated, self._has_reported_before_first_audit = min(tolerated, 0), True
 
         # A follower that was replaced everywhere, and whose node is gone, is not missed.
         named = {
@@ -133,12 +133,12 @@ class ClusterOverviewBuilder:
             tolerated,
             max(0, self._database_count - len(awake.entries_by_name)),
             is_crowded,
-            awake.hosted_count,
+            awake.hosted_database_count,
         )
 
     async def _wait_for_first_audit(self) -> bool:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_FIRST_AUDIT_WAIT_SECONDS):
+            async with asyncio.timeout(_FIRST_LOG_AUDIT_WAIT_SECONDS):
                 await self._follower_audit.first_scan_done.wait()
         return self._follower_audit.first_scan_done.is_set()
 
@@ -152,7 +152,7 @@ def _fault_tolerance(
         for names in holder_sets
     )
     whole = (names for names in holder_sets if len(names) == limits.FOLLOWERS)
-    return tolerated, any(crowded("", present, names, "", Regions()) for names in whole)
+    return tolerated, any(followers_sharing_nodes("", present, names, "", Regions()) for names in whole)
 
 
 async def find_followers_holding_logs(

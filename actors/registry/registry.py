@@ -22,7 +22,7 @@ from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.draining.draining import DrainCoordinator
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
-from raylite.actors.registry.draining.retirement import DrainingFollowerReplacer
+from raylite.actors.registry.draining.follower_replacement import DrainingFollowerReplacer
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
@@ -32,6 +32,7 @@ from raylite.actors.registry.lifecycle.hibernation import Hibernator
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.overview import ClusterOverviewBuilder
+from raylite.actors.registry.periodic_checks import PeriodicChecks
 from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
@@ -44,7 +45,6 @@ from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reports import FailureReportHandler
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
-from raylite.actors.registry.upkeep import PeriodicChecks
 from raylite.actors.service.metrics import Metric
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
@@ -62,7 +62,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.hosting import HostReport, PlacementMode
 from raylite.policies.names import checked_database_name
-from raylite.policies.placement.followers import choose_primary_region, crowded
+from raylite.policies.placement.followers import choose_primary_region, followers_sharing_nodes
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.policies.quorum import Member, Members
 from raylite.policies.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
@@ -82,7 +82,7 @@ from raylite.policies.system import (
 )
 from raylite.policies.tokens import Token
 
-CATALOGUE_OPEN_SECONDS: Final = 30.0
+CATALOGUE_OPEN_TIMEOUT_SECONDS: Final = 30.0
 """Time that a caller waits for the catalogue to open, with the default lease."""
 
 
@@ -116,7 +116,7 @@ class Registry:
         self._was_catalogue_never_rebuilt, spawn = rebuilt is None, primary.spawn
         self._catalogue = catalogue = Catalogue(self._catalogue_database_id, primary.execute)
         self._token_store = TokenStore(catalogue.run)
-        self._message_versions = MessageVersionCounter()
+        self._message_version_counter = MessageVersionCounter()
         self._databases = databases = DatabaseEntryStore(catalogue, self._on_write_in_doubt)
         self._awake_databases = databases.awake_databases
 
@@ -125,7 +125,7 @@ class Registry:
         open_seconds = limits.ACTOR_START_TIMEOUT_SECONDS + 2 * extra_takeover_seconds(settings.config)
         detector = FailureDetector(cluster, lambda: surveyor.follower_sites, open_seconds)
         self._route_publisher = RoutePublisher(
-            self._awake_databases, cluster, self._message_versions, detector
+            self._awake_databases, cluster, self._message_version_counter, detector
         )
         self._follower_client = followers = FollowerClient(
             primary.request_over_new_connection, primary.dial, self._catalogue_database_id
@@ -134,10 +134,10 @@ class Registry:
         self._database_rebuilder = DatabaseRebuilder(
             catalogue, settings, self._catalogue_database_id, rebuilt, followers.send_request
         )
-        self._hosts = hosts = HostPool(
+        self._host_pool = hosts = HostPool(
             cluster,
             databases,
-            self._message_versions,
+            self._message_version_counter,
             surveyor,
             followers,
             detector,
@@ -172,7 +172,7 @@ class Registry:
             cluster,
             settings.hibernate_seconds,
             spawn,
-            self._follower_audit.add_log_holder_set,
+            self._follower_audit.record_database_follower_set,
         )
         self._membership_repair = MembershipRepair(
             databases, cluster, bootstrapper, self._database_waker, self._hibernator, spawn
@@ -258,7 +258,7 @@ class Registry:
     async def _wait_until_catalogue_open(self) -> None:
         try:
             async with asyncio.timeout(
-                CATALOGUE_OPEN_SECONDS + extra_takeover_seconds(self._settings.config)
+                CATALOGUE_OPEN_TIMEOUT_SECONDS + extra_takeover_seconds(self._settings.config)
             ):
                 await self._catalogue_open_attempted.wait()
         except TimeoutError:
@@ -290,7 +290,7 @@ class Registry:
                 self._catalogue_open_error = error
                 self._catalogue_open_attempted.set()
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
-        self._message_versions.epoch = self.primary.epoch
+        self._message_version_counter.epoch = self.primary.epoch
         await self._reconciler.adopt_running_actors()
         self._is_catalogue_open, self._catalogue_open_error = True, None
         self._catalogue_open_attempted.set()
@@ -332,7 +332,7 @@ class Registry:
 
     async def _max_concurrent_repairs(self) -> int:
         return limits.MAX_WAKES_FOR_REPAIR_PER_NODE * max(
-            1, len(await self._node_surveyor.nodes_for_actors(cached=True))
+            1, len(await self._node_surveyor.nodes_eligible_for_actors(cached=True))
         )
 
     async def _followers_on_live_nodes(self) -> set[str]:
@@ -375,7 +375,7 @@ class Registry:
         await self._wait_until_catalogue_open()
         return self._awake_databases.host_of(actor)
 
-    async def locate_all(self, actors: Sequence[str]) -> list[str]:
+    async def locate_hosts_of_actors(self, actors: Sequence[str]) -> list[str]:
         """Return the host of each primary or replica, or "" for one that is not hosted."""
         await self._wait_until_catalogue_open()
         return [self._awake_databases.host_of(actor) for actor in actors]
@@ -388,7 +388,10 @@ class Registry:
             except Unreachable:  # the caller wants to know which actors are down
                 has_quorum = False
         overview = await self._overview_builder.build(
-            self._catalogue_database_id, self.primary.members, self._hosts.names, has_quorum=has_quorum
+            self._catalogue_database_id,
+            self.primary.members,
+            self._host_pool.host_names,
+            has_quorum=has_quorum,
         )
         return self._drain_coordinator.add_to_overview(overview)
 
@@ -452,7 +455,7 @@ class Registry:
                 await self._catalogue.insert(entry, former)
                 raise
             await self._catalogue.insert(entry, former)
-            self._follower_audit.add_log_holder_set(entry.members)
+            self._follower_audit.record_database_follower_set(entry.members)
             await self._log_bootstrapper.bootstrap(entry)
         if fork is not None:
             with contextlib.suppress(Error):  # the fork exists, and its first query waits for the wake
@@ -660,14 +663,14 @@ class Registry:
         """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
         if not self._is_catalogue_open:
             raise Unreachable("the registry", "the catalogue of databases is not open yet")
-        return await self._failure_report_handler.on_primaries_silent(
+        return await self._failure_report_handler.on_primaries_unresponsive(
             [one for one in database_ids if one != self._catalogue_database_id]
         )
 
     async def report_unresponsive_replica(self, replica: str) -> bool:
         """Handle a report that a replica has long been silent. Return whether the replica was replaced."""
         await self._wait_until_catalogue_open()
-        return await self._failure_report_handler.on_replica_lost(replica)
+        return await self._failure_report_handler.on_replica_unresponsive(replica)
 
     # Followers
 
@@ -690,7 +693,7 @@ class Registry:
             await self._cluster.store_registry_members(members)
         else:
             await self._databases.record_members(database_id, members)
-            self._follower_audit.add_log_holder_set(members)
+            self._follower_audit.record_database_follower_set(members)
 
     async def members_of(self, database_id: str) -> Members | None:
         """Return a database's recorded members, or None. For the catalogue's database, return every follower."""
@@ -700,7 +703,7 @@ class Registry:
         entry = await self._find_database(database_id)
         return entry.members if entry else None
 
-    async def former_memberships(self, follower: str, database_ids: Sequence[str]) -> tuple[str, ...]:
+    async def find_former_memberships(self, follower: str, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Return the ids of those databases in which a follower is certainly no longer a member."""
         await self.ready()
 
@@ -720,10 +723,10 @@ class Registry:
         found = await asyncio.gather(*map(is_former, database_ids), return_exceptions=True)
         return tuple(one for one, former in zip(database_ids, found, strict=True) if former is True)
 
-    async def expand_to_more_nodes(self) -> list[str]:
+    async def expand_followers_to_more_nodes(self) -> list[str]:
         """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers."""
         await self.ready()
-        return await self._node_surveyor.expand_to_more_nodes()
+        return await self._node_surveyor.expand_followers_to_more_nodes()
 
     async def find_colocated_followers(self) -> dict[str, tuple[str, ...]]:
         """Return, by database name, the followers that should be replaced to spread the database over more nodes.
@@ -736,7 +739,8 @@ class Registry:
 
         def find() -> dict[str, tuple[str, ...]]:
             found = (
-                (name, crowded(name, present, names, near, regions)) for name, (names, near) in known.items()
+                (name, followers_sharing_nodes(name, present, names, near, regions))
+                for name, (names, near) in known.items()
             )
             return {name: followers for name, followers in found if followers}
 

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.cold.catch_up import catch_up, catch_up_to, open_archive
+from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry, open_archive
 from raylite.actors.core import replica as core
 from raylite.actors.core.replica import Publish
 from raylite.actors.features.extensions import READER_EXTENSIONS
@@ -22,7 +22,7 @@ from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.scheduler.job import wait_until
-from raylite.actors.scheduler.read_pool import ReadOutcomeHandler, ReadPool, WriterCounters
+from raylite.actors.scheduler.read_pool import ReadOutcomeHandler, ReadPool, WriterChangeCounters
 from raylite.actors.scheduler.workers import DatabaseWorkers, JobQueue
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_database_file
@@ -34,7 +34,7 @@ from raylite.policies.errors import Error, StorageFull, Unreachable
 from raylite.policies.status import DatabaseFileCheck
 from raylite.policies.system import Settings
 
-MAX_INLINE_APPLY_BYTES: Final = 64 << 10
+MAX_APPLY_ON_EVENT_LOOP_BYTES: Final = 64 << 10
 """The maximum bytes of log chunks that a hosted replica applies directly on the event loop.
 
 Up to this size, applying them costs less than handing them to a thread.
@@ -68,7 +68,7 @@ class ReplicaDatabase:
         self.is_closing = False
         self._database_id, self._database_name, self._settings = database_id, database, settings
         self._write_job_queue = JobQueue(workers)
-        self._file_check_queue = JobQueue(workers)
+        self._integrity_check_queue = JobQueue(workers)
         self._directory: DatabaseDirectory | None = None
         self._file: ReplicaFile | None = None
         self._change_applier: FileChangeApplier | None = None
@@ -136,7 +136,7 @@ class ReplicaDatabase:
             on_primary=False,
             extensions=READER_EXTENSIONS,
         )
-        return file.file_record.applied_position
+        return file.stored_file_metadata.applied_position
 
     async def _open_file(self, directory: DatabaseDirectory, check: PrimaryHistoryCheck) -> ReplicaFile:
         while True:
@@ -146,7 +146,7 @@ class ReplicaDatabase:
                 )
                 if has_advanced and (base := await check(generation.applied_position)):
                     generation = await threads.await_thread_result(
-                        self._write_job_queue.run(partial(self._rebuild_file_at, directory, base))
+                        self._write_job_queue.run(partial(self._rebuild_file_at_position, directory, base))
                     )
                 is_empty = not generation.applied_position.sequence
                 opening = self._write_job_queue.run(partial(ReplicaFile, generation, catches_up=is_empty))
@@ -176,7 +176,9 @@ class ReplicaDatabase:
                 generation = DatabaseFileGeneration.create_from_previous(directory, self._database_id)
         return generation, generation.applied_position != before
 
-    def _rebuild_file_at(self, directory: DatabaseDirectory, base: Bookmark) -> DatabaseFileGeneration:
+    def _rebuild_file_at_position(
+        self, directory: DatabaseDirectory, base: Bookmark
+    ) -> DatabaseFileGeneration:
         """Restore the database file from cold storage to `base`, the entry where the followers' logs begin.
 
         The file is left empty if cold storage fails.
@@ -184,7 +186,7 @@ class ReplicaDatabase:
         settings, reason = self._settings, "cold storage holds a different history of this database"
         generation = DatabaseFileGeneration.create_empty(directory, self._database_id, reason)
         try:
-            return catch_up_to(
+            return catch_up_file_to_entry(
                 open_archive(settings.cold, settings.system_id, self._database_id), generation, base
             )
         except StorageFull:
@@ -228,7 +230,7 @@ class ReplicaDatabase:
         assert self._read_pool is not None, "an entry is shown only once the copy is open"
         return self._read_pool
 
-    def wait_for_read_position(self, _deadline: float) -> Bookmark:
+    def wait_for_position_seen_by_reads(self, _deadline: float) -> Bookmark:
         """Return a log position at or after the newest entry that a finished read can have seen.
 
         The position rises before an entry becomes visible. See `read_pool.ReadSource`.
@@ -236,7 +238,7 @@ class ReplicaDatabase:
         assert self._file is not None, "the file is opened before the read pool"
         return self._file.max_visible_position
 
-    def writer_counters(self) -> WriterCounters:
+    def writer_change_counters(self) -> WriterChangeCounters:
         """Return zeros for SQLite's change counters and last rowid, because a replica forwards queries that use them.
 
         See `read_pool.ReadSource`.
@@ -263,22 +265,22 @@ class ReplicaDatabase:
         """
         workers = self._workers
         may_run_inline = workers.resources.allows_sql_on_event_loop or (
-            workers.may_block_loop and _is_small_enough_to_apply_inline(changes)
+            workers.may_block_loop and _can_apply_on_event_loop(changes)
         )
         if self._write_job_queue or not may_run_inline:
-            return self._write_job_queue.run(partial(self._required_change_applier.apply, changes))
+            return self._write_job_queue.run(partial(self._require_change_applier.apply, changes))
         began = boottime()
-        self._required_change_applier.apply(changes)
+        self._require_change_applier.apply(changes)
         workers.add_loop_blocked_time(boottime() - began)
         return None
 
     async def discard_unpublished_entries(self) -> Bookmark:
         """Discard the entries that are not yet visible, and return the visible position. Raises `Corrupt`."""
-        return await self._write_job_queue.run(self._required_change_applier.discard_unpublished_entries)
+        return await self._write_job_queue.run(self._require_change_applier.discard_unpublished_entries)
 
     def resume_after_disk_full(self) -> None:
         """Accept changes again after a full disk. They must continue from the visible position."""
-        self._required_change_applier.resume_after_disk_full()
+        self._require_change_applier.resume_after_disk_full()
         self.disk_full_error = None
 
     @property
@@ -321,7 +323,7 @@ class ReplicaDatabase:
             ) as engine:
                 return check_database_file(engine, actor, region, file.max_visible_position)
 
-        return await self._file_check_queue.run(check)
+        return await self._integrity_check_queue.run(check)
 
     def stop_reads(self) -> None:
         """Reject queued and later reads, and interrupt running reads."""
@@ -333,7 +335,7 @@ class ReplicaDatabase:
         self.is_closing = True
         if self._read_pool is not None:
             await self._read_pool.close()
-        await wait_until(lambda: not self._file_check_queue)
+        await wait_until(lambda: not self._integrity_check_queue)
         file, self._file = self._file, None
         if file is not None:
             await self._write_job_queue.run(self._open_snapshots.close)
@@ -343,7 +345,7 @@ class ReplicaDatabase:
             self._directory.unlock()
 
     @property
-    def _required_change_applier(self) -> FileChangeApplier:
+    def _require_change_applier(self) -> FileChangeApplier:
         assert self._change_applier is not None, "the stream begins once the file is open"
         return self._change_applier
 
@@ -351,9 +353,9 @@ class ReplicaDatabase:
 ReplicaFileChange = core.WriteChunks | core.TruncateChunks | core.Publish
 
 
-def _is_small_enough_to_apply_inline(changes: Sequence[ReplicaFileChange]) -> bool:
+def _can_apply_on_event_loop(changes: Sequence[ReplicaFileChange]) -> bool:
     writes = [one for one in changes if isinstance(one, core.WriteChunks)]
-    return sum(one.size_bytes for write in writes for one in write.chunks) <= MAX_INLINE_APPLY_BYTES
+    return sum(one.size_bytes for write in writes for one in write.chunks) <= MAX_APPLY_ON_EVENT_LOOP_BYTES
 
 
 class FileChangeApplier:
@@ -397,7 +399,7 @@ class FileChangeApplier:
                 self._file.publish(change.position)
 
 
-class VisiblePosition:
+class VisibleLogPositionTracker:
     """Tracks the newest entry that every reader of a replica sees, and lets reads wait for a bookmark.
 
     Attributes:
@@ -438,7 +440,7 @@ class VisiblePosition:
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.BOOKMARK_WAIT_SECONDS):
-                while not (self.has_reached(bookmark) and can_serve()):
+                while not (self.has_reached_bookmark(bookmark) and can_serve()):
                     self._next_advance_future = (
                         self._next_advance_future or asyncio.get_running_loop().create_future()
                     )
@@ -446,6 +448,6 @@ class VisiblePosition:
                 return True
         return False
 
-    def has_reached(self, bookmark: Bookmark) -> bool:
+    def has_reached_bookmark(self, bookmark: Bookmark) -> bool:
         """Return whether the bookmark's entry is visible now."""
         return (bookmark.epoch, bookmark.sequence) <= (self.position.epoch, self.position.sequence)

@@ -49,7 +49,7 @@ from raylite.policies.errors import Corrupt, Error, StorageFull
 _WAL_GROWTH_BEFORE_CHECKPOINT_RETRY_BYTES: Final = limits.WAL_CHECKPOINT_BYTES // 4
 
 
-class PendingChunk(msgspec.Struct, frozen=True):
+class UnpublishedLogChunk(msgspec.Struct, frozen=True):
     """A log chunk that is in the WAL but not yet visible. `appended_frames` is None if it has no pages."""
 
     position: Bookmark
@@ -70,8 +70,8 @@ class ReplicaFile:
 
     Attributes:
         max_visible_position: The newest entry that a reader may have seen. It rises before `published_position` does.
-        consistency_target: The entry up to which an earlier process may have partly written the file, or None once it
-            is reached.
+        min_consistent_position: The entry up to which an earlier process may have partly written the file, or None once
+            it is reached.
         _wal_bytes_when_checkpoint_blocked: The WAL's size when readers first blocked a checkpoint, or None if the last
             one completed.
     """
@@ -91,8 +91,8 @@ class ReplicaFile:
         self._file_generation = generation
         self.database_path = generation.database_path
         self.published_position = self.max_visible_position = generation.applied_position
-        self.consistency_target = generation.replay_target_position
-        self._pending_chunks: list[PendingChunk] = []
+        self.min_consistent_position = generation.replay_target_position
+        self._pending_chunks: list[UnpublishedLogChunk] = []
         self._committed_unpublished_chunk_count = 0
         self._wal_bytes_for_next_checkpoint = limits.WAL_CHECKPOINT_BYTES
         self._wal_bytes_when_checkpoint_blocked: int | None = None
@@ -125,19 +125,19 @@ class ReplicaFile:
         return cls(DatabaseFileGeneration.create_from_previous(directory, database_id))
 
     @property
-    def file_record(self) -> DatabaseFileMetadata:
+    def stored_file_metadata(self) -> DatabaseFileMetadata:
         """The stored record of which log entries the main database file contains, not counting its WAL."""
         return self._file_generation.file_metadata
 
     @property
     def is_consistent(self) -> bool:
         """Whether every entry that an earlier process partly wrote into the file has been completed."""
-        return self.consistency_target is None
+        return self.min_consistent_position is None
 
     @property
     def can_serve_reads(self) -> bool:
         """Whether reads may start: the file is consistent and has caught up."""
-        return self.consistency_target is None and not self._is_catching_up
+        return self.min_consistent_position is None and not self._is_catching_up
 
     def set_catch_up_target(self, position: Bookmark) -> None:
         """Set the primary's commit position that a new file must reach before it serves reads. Thread-safe.
@@ -174,8 +174,8 @@ class ReplicaFile:
     def publish(self, position: Bookmark) -> None:
         """Make the log visible up to a complete, committed entry. Every later read snapshot includes it.
 
-        `max_visible_position` is raised first. Until the file has passed `consistency_target`, this only records the
-        position. Raises `Corrupt` if the entry is not pending, or `consistency_target` is not in this log.
+        `max_visible_position` is raised first. Until the file has passed `min_consistent_position`, this only records
+        the position. Raises `Corrupt` if the entry is not pending, or `min_consistent_position` is not in this log.
         """
         self._check_usable()
         count = self._count_pending_chunks_up_to(position)
@@ -184,7 +184,7 @@ class ReplicaFile:
         self.max_visible_position = position
         self._position_file_writer.set_max_visible_position(position)
         self._committed_unpublished_chunk_count = count
-        if self._reaches_consistency_target(count):
+        if self._reaches_min_consistent_position(count):
             self._make_chunks_visible(count)
             target = self._catch_up_target
             if self._is_catching_up and target is not None:
@@ -231,7 +231,7 @@ class ReplicaFile:
                     if not self._write_lock_guard.checkpoint_wal():
                         return False
                     self._file_generation.set_applied_position(self.published_position)
-                    self._save_pending_chunks(saved)
+                    self._spool_pending_chunks_to_temp_file(saved)
                     self._write_lock_guard.restart_wal()
             finally:
                 self._failure_reason = (
@@ -239,7 +239,7 @@ class ReplicaFile:
                     if self._write_lock_guard.holds_lock
                     else "another SQLite connection took the write lock"
                 )
-            return self._restore_pending_chunks(saved)
+            return self._reappend_pending_chunks_to_wal(saved)
 
     def checkpoint_if_due(self) -> None:
         """Checkpoint if the WAL has grown enough since the last checkpoint or blocked attempt."""
@@ -294,7 +294,7 @@ class ReplicaFile:
         else:
             written = None
         self._pending_chunks.append(
-            PendingChunk(
+            UnpublishedLogChunk(
                 position, header.is_last_in_entry, header.database_page_count, self._wal_appender.end, written
             )
         )
@@ -322,12 +322,12 @@ class ReplicaFile:
             f"log entry {position} is not among the entries that the replica received after {self.published_position}"
         )
 
-    def _reaches_consistency_target(self, count: int) -> bool:
+    def _reaches_min_consistent_position(self, count: int) -> bool:
         """Return whether publishing the first `count` pending log chunks would make the file consistent.
 
         The file is inconsistent until it has all the entries that an earlier process may have partly written.
         """
-        goal = self.consistency_target
+        goal = self.min_consistent_position
         if goal is None or any(
             pending.is_last_in_entry and pending.position.digest == goal.digest
             for pending in self._pending_chunks[:count]
@@ -351,7 +351,7 @@ class ReplicaFile:
         commits = [pending for pending in visible if pending.appended_frames and pending.is_last_in_entry]
         if commits:
             self._wal_appender.publish_frames(commits[-1].wal_end, commits[-1].database_page_count)
-        self.published_position, self.consistency_target, self._committed_unpublished_chunk_count = (
+        self.published_position, self.min_consistent_position, self._committed_unpublished_chunk_count = (
             self.max_visible_position,
             None,
             0,
@@ -360,13 +360,13 @@ class ReplicaFile:
 
     # Checkpoints
 
-    def _save_pending_chunks(self, saved: IO[bytes]) -> None:
+    def _spool_pending_chunks_to_temp_file(self, saved: IO[bytes]) -> None:
         for pending in self._pending_chunks:
             if pending.appended_frames:
                 saved.write(self._wal_appender.read(pending.appended_frames))
         saved.seek(0)
 
-    def _restore_pending_chunks(self, saved: IO[bytes]) -> bool:
+    def _reappend_pending_chunks_to_wal(self, saved: IO[bytes]) -> bool:
         """Append the unpublished log chunks, which were saved before a checkpoint, to the restarted WAL.
 
         Return False if SQLite did not restart the WAL.
@@ -377,7 +377,7 @@ class ReplicaFile:
                 return False
             self._pending_chunks = []
             for pending in chunks:
-                self._pending_chunks.append(self._append_saved_chunk(pending, saved))
+                self._pending_chunks.append(self._reappend_chunk_after_wal_restart(pending, saved))
         except BaseException as error:
             self._mark_corrupt(
                 "uncommitted log entries were lost during a checkpoint: "
@@ -386,7 +386,9 @@ class ReplicaFile:
             raise
         return True
 
-    def _append_saved_chunk(self, pending: PendingChunk, saved: IO[bytes]) -> PendingChunk:
+    def _reappend_chunk_after_wal_restart(
+        self, pending: UnpublishedLogChunk, saved: IO[bytes]
+    ) -> UnpublishedLogChunk:
         written = pending.appended_frames
         if written:
             size = (written.end.frame_count - written.start.frame_count) * FRAME_BYTES

@@ -23,7 +23,11 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.read_counter import ReadCounter
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.storage.directory import DATABASE_FILE_NAME, READER_POSITION_FILE, list_generation_folders
+from raylite.actors.storage.directory import (
+    DATABASE_FILE_NAME,
+    REPLICA_POSITION_FILE_NAME,
+    list_generation_folders,
+)
 from raylite.actors.storage.files import WalFileOperations, as_storage_full
 from raylite.policies import limits
 from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
@@ -37,8 +41,8 @@ _HEARTBEAT_OFFSET: Final = 4 * PACKED_BOOKMARK_BYTES
 _HEARTBEAT_STRUCT = struct.Struct("=d")
 _BOOT_ID_OFFSET: Final = _HEARTBEAT_OFFSET + _HEARTBEAT_STRUCT.size
 _POSITION_FILE_BYTES: Final = _BOOT_ID_OFFSET + 36
-_POSITION_READ_ATTEMPTS: Final = 100
-_LockFdAndEngine = tuple[int, Engine | None]
+_MAX_TORN_POSITION_READ_ATTEMPTS: Final = 100
+_ReaderLockFdAndSqliteEngine = tuple[int, Engine | None]
 """One in-process reader's resources: a descriptor for its shared file lock, and a lazily opened SQLite connection.
 
 The lock is on the file in which the replica publishes its visible log position.
@@ -67,7 +71,7 @@ class PositionFileWriter:
 
     def __init__(self, folder: Path, medium: WalFileOperations) -> None:
         """Create the position file and map it into memory. Raises `StorageFull`."""
-        path = folder / READER_POSITION_FILE
+        path = folder / REPLICA_POSITION_FILE_NAME
         try:
             path.write_bytes(bytes(_BOOT_ID_OFFSET) + current_boot_id())
         except OSError as error:
@@ -113,23 +117,23 @@ class InProcessReplica:
     """
 
     def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
-        """Map the replica's position file in `folder` into memory. Callers normally use `find` instead.
+        """Map the replica's position file in `folder` into memory. Callers normally use `find_live_replica` instead.
 
         Raises OSError or ValueError if the file is missing or unusable.
         """
         self._folder, self._creator_pid, self._config = folder, os.getpid(), config
-        with (folder / READER_POSITION_FILE).open("rb") as file:
+        with (folder / REPLICA_POSITION_FILE_NAME).open("rb") as file:
             self._position_file_mmap = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES, access=mmap.ACCESS_READ)
         if self._position_file_mmap[_BOOT_ID_OFFSET:] != current_boot_id():
             raise ValueError("the replica's copy was written before the last reboot")
-        self._idle_readers: deque[_LockFdAndEngine] = deque()
+        self._idle_readers: deque[_ReaderLockFdAndSqliteEngine] = deque()
         self._sqlite_engines: list[Engine] = []
         self._is_closed = False
-        self.counter = ReadCounter()
-        self._unpack_position = lru_cache(_POSITION_READ_ATTEMPTS)(Bookmark.unpack)
+        self.read_statistics = ReadCounter()
+        self._unpack_position = lru_cache(_MAX_TORN_POSITION_READ_ATTEMPTS)(Bookmark.unpack)
 
     @classmethod
-    def find(cls, directory: Path, config: Config = DEFAULT_CONFIG) -> InProcessReplica | None:
+    def find_live_replica(cls, directory: Path, config: Config = DEFAULT_CONFIG) -> InProcessReplica | None:
         """Return the live replica in `directory` or in a fallback directory beside it, or None if there is none."""
         if not _OPEN_REPLICAS_LOCK.acquire(
             blocking=False
@@ -230,7 +234,7 @@ class InProcessReplica:
                 self.close_idle_connections(0 if self._is_closed else limits.MAX_IDLE_IN_PROCESS_CONNECTIONS)
         if max_visible is None or execution.wrote or execution.needs_writer or execution.error is not None:
             return None
-        self.counter.count_query(query.statements, execution.results)
+        self.read_statistics.count_query(query.statements, execution.results)
         return execution, max_visible
 
     def close(self) -> None:
@@ -250,20 +254,20 @@ class InProcessReplica:
                 engine.close()
                 self._sqlite_engines.remove(engine)
 
-    def _acquire_reader(self) -> _LockFdAndEngine | None:
+    def _acquire_reader(self) -> _ReaderLockFdAndSqliteEngine | None:
         """Return an idle reader or a new one, or None if the replica's files are gone."""
         try:
             return self._idle_readers.pop()
         except IndexError:
             pass
         try:
-            return os.open(self._folder / READER_POSITION_FILE, os.O_RDONLY | os.O_CLOEXEC), None
+            return os.open(self._folder / REPLICA_POSITION_FILE_NAME, os.O_RDONLY | os.O_CLOEXEC), None
         except OSError:
             return None
 
     def _read_position(self, at: int) -> Bookmark | None:
         """Read a position from the position file. Return None if it is unset, or every read of it was torn."""
-        for _ in range(_POSITION_READ_ATTEMPTS):
+        for _ in range(_MAX_TORN_POSITION_READ_ATTEMPTS):
             first = self._position_file_mmap[at : at + PACKED_BOOKMARK_BYTES]
             # The writer stores the first copy last. This load must precede those of the second copy and the WAL-index.
             machine.current_machine.memory_barrier()

@@ -9,27 +9,27 @@ from typing import Final
 
 from raylite.policies.query import Rows, Statement
 from raylite.policies.read_counts import (
-    FIRST_LATENCY_BUCKET_EXPONENT,
+    FIRST_LATENCY_BUCKET_LOG2_SECONDS,
     MAX_STATEMENTS_PER_REPORT,
     OVERFLOW_STATEMENTS_KEY,
     InProcessReadCounts,
 )
 from raylite.policies.status import StatementTotals
 
-_FIRST_LATENCY_BUCKET_MS: Final = 1000 * 2.0**FIRST_LATENCY_BUCKET_EXPONENT
+_FIRST_LATENCY_BUCKET_MS: Final = 1000 * 2.0**FIRST_LATENCY_BUCKET_LOG2_SECONDS
 
 
 class ReadCounter:
     """Accumulates statistics of read queries in bounded memory until `take_counts` collects them. It is thread-safe."""
 
     def __init__(self) -> None:
-        self._counts = InProcessReadCounts()
+        self._query_statistics = InProcessReadCounts()
         self._lock = threading.RLock()  # a signal handler may read too
 
     def count_query(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
         """Add one successful query to the statistics. This runs for every in-process read, so it avoids clock calls."""
         with self._lock:
-            counts, query_ms, index = self._counts, 0.0, 0
+            counts, query_ms, index = self._query_statistics, 0.0, 0
             for result in results:
                 sql = statements[index].sql
                 index += index + 1 < len(statements)  # a script is one statement with many results
@@ -53,7 +53,7 @@ class ReadCounter:
     def take_counts(self) -> InProcessReadCounts:
         """Return the accumulated statistics of read queries, and reset them to zero."""
         with self._lock:
-            counts, self._counts = self._counts, InProcessReadCounts()
+            counts, self._query_statistics = self._query_statistics, InProcessReadCounts()
         return counts
 
 

@@ -22,9 +22,9 @@ from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.hosting import ProcessContext
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, wall_seconds
-from raylite.actors.platform.shutdown import SharedShutdown
+from raylite.actors.platform.shutdown import RunOnceShutdown
 from raylite.actors.ports.cluster import ActorEnvironment
-from raylite.actors.replica.database import ReplicaDatabase, VisiblePosition
+from raylite.actors.replica.database import ReplicaDatabase, VisibleLogPositionTracker
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.replica.subscription import LogSubscription
 from raylite.actors.scheduler.cursors import Cursor, CursorManager
@@ -69,7 +69,7 @@ class Replica(ActorService):
         hosting: ProcessContext | None = None,
     ) -> None:
         self.config = config
-        self.hosting = hosting or ProcessContext.for_dedicated_actor(
+        self.process_context = hosting or ProcessContext.for_dedicated_actor(
             config.database, settings.config, environment.crash
         )
         super().__init__(
@@ -77,21 +77,21 @@ class Replica(ActorService):
             config.region,
             settings,
             environment,
-            host=self.hosting.host,
+            host=self.process_context.host,
         )
         self._pending_reads = PendingReads(self.crash_soon)
-        workers = DatabaseWorkers(config.database, environment.crash, self.hosting.sql_resources)
+        workers = DatabaseWorkers(config.database, environment.crash, self.process_context.sql_resources)
         self._replica_database = ReplicaDatabase(
             config.database_id, config.database, settings, workers, self._pending_reads
         )
-        self._visible_position = VisiblePosition(initial_bookmark(config.database_id))
+        self._visible_position = VisibleLogPositionTracker(initial_bookmark(config.database_id))
         self._log_subscription: LogSubscription | None = None
-        self._exports: ExportRequestHandler | None = None
+        self._export_request_handler: ExportRequestHandler | None = None
         self._cursors: CursorManager | None = None
         self._time_travel: ReplicaTimeTravel | None = None
-        self.watchers: LongPollServer | None = None
-        self.idleness = IdleTimer()
-        self._file_open_finished_event, self._shared_shutdown = asyncio.Event(), SharedShutdown()
+        self.live_query_server: LongPollServer | None = None
+        self.idle_timer = IdleTimer()
+        self._file_open_finished_event, self._shared_shutdown = asyncio.Event(), RunOnceShutdown()
         self.spawn(self._start())
 
     async def up(self) -> None:
@@ -115,7 +115,7 @@ class Replica(ActorService):
             self._time_travel = ReplicaTimeTravel(
                 self.settings, config.database_id, self.data_subdirectory("past")
             )
-        self._exports = ExportRequestHandler(
+        self._export_request_handler = ExportRequestHandler(
             self.name,
             await threads.run_in_thread(Spool, self._replica_database.spool_directory),
             self._take_export_snapshot,
@@ -127,7 +127,10 @@ class Replica(ActorService):
             self.query_responder,
             self._on_corrupt_cursor,
         )
-        self.idleness.busy_checks += self._exports.has_open_exports, self._cursors.has_open_cursors
+        self.idle_timer.is_busy_callbacks += (
+            self._export_request_handler.has_open_exports,
+            self._cursors.has_open_cursors,
+        )
         if not self.is_fenced:
             self._log_subscription = LogSubscription(
                 self, config.database, log, self._replica_database, self._visible_position
@@ -161,24 +164,31 @@ class Replica(ActorService):
         The primary's log arrives separately, on the connection that the replica dialled.
         """
         self._check_running()
-        self.idleness.reset()
+        self.idle_timer.reset()
         if isinstance(payload, Query) and payload.database == self.config.database_id:
             if payload.watch is not None:
                 return self._submit_live_query(payload, payload.watch)
             return self._try_read(payload) or self._wait_or_forward_query(payload)
         if isinstance(payload, CursorRequest) and self._cursors is not None:
             return self._cursors.handle_request(payload)
-        if isinstance(payload, OpenExport | ReadExport | CloseTransfer) and self._exports is not None:
-            return self._exports.handle_request(payload)
+        if (
+            isinstance(payload, OpenExport | ReadExport | CloseTransfer)
+            and self._export_request_handler is not None
+        ):
+            return self._export_request_handler.handle_request(payload)
         raise Unreachable(self.name, "the replica is still starting, or serves a different database")
 
     def _submit_live_query(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
-        if self.watchers is None:
-            self.watchers = LongPollServer(
-                self, self.hosting.live_query_budget, self._get_log_progress, self.idleness, primary=False
+        if self.live_query_server is None:
+            self.live_query_server = LongPollServer(
+                self,
+                self.process_context.live_query_cpu_budget,
+                self._get_log_progress,
+                self.idle_timer,
+                primary=False,
             )
-            self._visible_position.on_advance = self.watchers.on_commit
-        return self.watchers.submit(query, watch)
+            self._visible_position.on_advance = self.live_query_server.on_commit
+        return self.live_query_server.submit(query, watch)
 
     def _get_log_progress(self) -> tuple[Bookmark, LogHistory]:
         """Return the newest log position that readers see, and the log's history, which live queries need.
@@ -213,7 +223,7 @@ class Replica(ActorService):
         if query.bookmark:
             bookmark, history = Bookmark.parse(query.bookmark), subscription.replica_log.log_history
             history.check_same_database(bookmark)
-            if not self._visible_position.has_reached(bookmark):
+            if not self._visible_position.has_reached_bookmark(bookmark):
                 return None
             history.check_bookmark(bookmark)
         seconds = min(query.seconds, self.settings.config.max_query_seconds)
@@ -221,16 +231,18 @@ class Replica(ActorService):
         found = self._replica_database.read_pool.try_read_on_event_loop(query, seconds - waited)
         if found is not None and not (found[0].needs_writer or isinstance(found[0].error, Corrupt)):
             return self.query_responder.build_response(query, *found, arrived)
-        return self._finish_read(ScheduledRequest(query, arrived, seconds), found)
+        return self._run_read_and_build_response(ScheduledRequest(query, arrived, seconds), found)
 
-    async def _finish_read(self, request: ScheduledRequest, found: ReadResult | None) -> Payload | None:
+    async def _run_read_and_build_response(
+        self, request: ScheduledRequest, found: ReadResult | None
+    ) -> Payload | None:
         """Return the response to a read, running it in the read pool unless `found` already holds its result.
 
         A query that the replica cannot serve is forwarded to the primary.
         """
         query, request.cursor = request.query, self._prepare_cursor(request.query)
         try:
-            with self.idleness.track_query(query):
+            with self.idle_timer.track_query(query):
                 execution, position = found or await self._pending_reads.run(
                     self._replica_database.read_pool, request
                 )
@@ -245,7 +257,7 @@ class Replica(ActorService):
 
     async def _wait_or_forward_query(self, query: Query) -> Payload | None:
         """Serve a query that must wait for its bookmark, reads a past state, or must be forwarded to the primary."""
-        with self.idleness.track_query(query):
+        with self.idle_timer.track_query(query):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
             if query.at and self._time_travel is not None and not query.primary:
@@ -324,7 +336,9 @@ class Replica(ActorService):
         try:
             # The grace lets the primary's own timeout error arrive first.
             forwarded = msgspec.structs.replace(query, seconds=remaining)
-            return await connection.request(forwarded, remaining + limits.RESPONSE_GRACE_SECONDS / 2)
+            return await connection.request(
+                forwarded, remaining + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS / 2
+            )
         except NoReply as error:
             if query.expect_read or query.only_reads:
                 raise Unreachable(self.name, f"a forwarded read got no response: {error.summary}") from error
@@ -351,8 +365,8 @@ class Replica(ActorService):
         self._replica_database.stop_reads()
         if self._cursors is not None:
             self._cursors.stop()
-        if self.watchers is not None:
-            self.watchers.stop()
+        if self.live_query_server is not None:
+            self.live_query_server.stop()
         self._file_open_finished_event.set()
         if self._log_subscription is not None:
             self._log_subscription.close()
@@ -365,12 +379,12 @@ class Replica(ActorService):
 
     async def _close(self) -> None:
         await super().stop()
-        if self._exports is not None:
-            await self._exports.stop()
+        if self._export_request_handler is not None:
+            await self._export_request_handler.stop()
         if self._cursors is not None:
             await self._cursors.close()
         await self._replica_database.close()
-        await self.hosting.release()
+        await self.process_context.stop_unless_shared()
 
     async def check(self) -> DatabaseFileCheck:
         """Check the whole database file for corruption. Raise `Unreachable` if it is not open yet."""
@@ -387,7 +401,7 @@ class Replica(ActorService):
     def queries_in_progress(self) -> Collection[tuple[Query, float]]:
         """Return the queries in progress and the running cursors, each with its start time."""
         return (
-            *self.idleness.queries_in_progress.values(),
+            *self.idle_timer.queries_in_progress.values(),
             *(self._cursors.running_queries if self._cursors else ()),
         )
 
@@ -408,7 +422,7 @@ class Replica(ActorService):
             self.name, "replica", self.region, os.getpid(), "serving" if local.can_serve_reads else "catching up",
             subscription.replica_log.epoch if subscription else 0, str(self._visible_position.position),
             lag_ms, local.wal_bytes,
-            problems=problems, idle_seconds=self.idleness.idle_seconds, work=self.query_responder.query_totals,
+            problems=problems, idle_seconds=self.idle_timer.idle_seconds, work=self.query_responder.query_totals,
             under_way=len(self.queries_in_progress()), confirm_lag_ms=self._visible_position.lag_ms,
         )  # fmt: skip
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.platform.machine import boottime
-from raylite.actors.replica.database import ReplicaDatabase, ReplicaFileChange, VisiblePosition
+from raylite.actors.replica.database import ReplicaDatabase, ReplicaFileChange, VisibleLogPositionTracker
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
 from raylite.actors.stream.codec import Payload
@@ -21,7 +21,7 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.system import primary_name
 
-HOSTED_RECONNECT_BACKOFF = Backoff(0.1, 5.0)
+HOSTED_REPLICA_RECONNECT_BACKOFF = Backoff(0.1, 5.0)
 """The backoff between a hosted replica's attempts to connect to its primary.
 
 Each attempt may query the registry, and hundreds of hosted replicas can lose their primaries at once.
@@ -37,10 +37,10 @@ class LogSubscription:
         database: str,
         log: core.ReplicaLog,
         local: ReplicaDatabase,
-        visible: VisiblePosition,
+        visible: VisibleLogPositionTracker,
     ) -> None:
         self.replica_log = log
-        self._service, self._database_name, self._replica_database, self._visible_position = (
+        self._replica_service, self._database_name, self._replica_database, self._visible_position = (
             service,
             database,
             local,
@@ -54,7 +54,7 @@ class LogSubscription:
             on_up=self._subscribe,
             on_down=lambda: None,
             handler=self._handle_message,
-            backoff=HOSTED_RECONNECT_BACKOFF if service.is_guest else None,
+            backoff=HOSTED_REPLICA_RECONNECT_BACKOFF if service.is_guest else None,
         )
         if not service.is_guest:  # no client reads a hosted replica's file; the registry supervises hosts
             service.spawn(self._send_heartbeats())
@@ -70,8 +70,8 @@ class LogSubscription:
 
     def _subscribe(self, connection: Connection) -> None:
         """Ask the primary to stream its log. A primary that is still starting refuses, and is dialled again."""
-        log, service = self.replica_log, self._service
-        message = m.Follow(log.database, service.name, service.region, log.published_position, log.epoch)
+        log, service = self.replica_log, self._replica_service
+        message = m.Follow(log.database, service.name, service.region, log.reader_visible_position, log.epoch)
         connection.send_with_callback(message, lambda reply: self._on_subscribed(connection, reply))
 
     def _on_subscribed(self, connection: Connection, reply: Payload | Error | None) -> None:
@@ -84,8 +84,8 @@ class LogSubscription:
         While the disk is full, appends are not acknowledged, so the primary resends them. `Diverged` is still
         handled, because the primary sends it only once.
         """
-        if self._service.is_fenced:
-            raise Unreachable(self._service.name, "the replica has stopped")
+        if self._replica_service.is_fenced:
+            raise Unreachable(self._replica_service.name, "the replica has stopped")
         self._last_primary_message_at = boottime()
         match payload:
             case m.Append():
@@ -99,7 +99,8 @@ class LogSubscription:
                 effects = self.replica_log.on_diverged(payload)
             case _:
                 raise Unreachable(
-                    self._service.name, f"unexpected {type(payload).__name__} message from the primary"
+                    self._replica_service.name,
+                    f"unexpected {type(payload).__name__} message from the primary",
                 )
         return self._apply_effects(effects)
 
@@ -135,7 +136,9 @@ class LogSubscription:
         deferred: asyncio.Future[Payload | None] = asyncio.get_running_loop().create_future()
 
         def end(applied: asyncio.Future[None]) -> None:
-            stopped = Unreachable(self._service.name, "the thread that applies log entries was stopped")
+            stopped = Unreachable(
+                self._replica_service.name, "the thread that applies log entries was stopped"
+            )
             error = stopped if applied.cancelled() else applied.exception()
             result = self._on_changes_applied(changes, reply, error)
             if not deferred.done():
@@ -151,10 +154,10 @@ class LogSubscription:
 
         Return the reply for the primary, or None if the changes failed.
         """
-        if self._service.is_fenced:
+        if self._replica_service.is_fenced:
             return None
         if isinstance(error, StorageFull):
-            self._service.spawn(self._wait_for_disk_space(error))
+            self._replica_service.spawn(self._wait_for_disk_space(error))
             return None
         if error is not None:
             if not self._replica_database.is_closing:
@@ -168,7 +171,7 @@ class LogSubscription:
                 "a long-running read blocked checkpoints until the WAL reached its size limit"
             )
         elif self._replica_database.is_checkpoint_due:
-            self._service.spawn(self._replica_database.checkpoint())
+            self._replica_service.spawn(self._replica_database.checkpoint())
         return reply
 
     async def _wait_for_disk_space(self, error: StorageFull) -> None:
@@ -193,14 +196,16 @@ class LogSubscription:
 
     def _crash_replica(self, error: BaseException) -> None:
         """Crash the replica, because its in-memory log has entries that the file lacks. Only a restart repairs that."""
-        self._service.environment.crash(error)
+        self._replica_service.environment.crash(error)
 
     def _discard_file_and_restart(self, reason: str) -> None:
         """Discard an unusable database file and crash the replica, whose next process starts with an empty file."""
         self._replica_database.invalidate_file()
-        self._service.environment.crash(
+        self._replica_service.environment.crash(
             Unreachable(
-                self._service.name, reason, "The replica restarts and rebuilds its copy automatically."
+                self._replica_service.name,
+                reason,
+                "The replica restarts and rebuilds its copy automatically.",
             )
         )
 
@@ -213,4 +218,4 @@ class LogSubscription:
                 continue
             if boottime() - self._last_primary_message_at > 2 * limits.LEASE_SECONDS:
                 self._last_primary_message_at = boottime()
-                await self._service.environment.peers.report_primary_missing(self._database_name)
+                await self._replica_service.environment.peers.report_primary_missing(self._database_name)

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.platform import machine
-from raylite.actors.replica.wal_index import IndexHeader, WalIndex
+from raylite.actors.replica.wal_index import WalIndex, WalIndexHeader
 from raylite.actors.storage.files import WalFileOperations
 from raylite.actors.storage.wal_format import (
     FRAME_BYTES,
@@ -75,7 +75,7 @@ class WalAppender:
         self._start_empty_wal(header)
         return True
 
-    def _start_empty_wal(self, header: IndexHeader) -> None:
+    def _start_empty_wal(self, header: WalIndexHeader) -> None:
         if header.committed_frame_count:
             raise Corrupt(
                 "a SQLite WAL file",
@@ -120,7 +120,7 @@ class WalAppender:
         `end` must be the end of a log entry, and all frame headers that `append` zeroed must have been
         written.
         """
-        header = IndexHeader(
+        header = WalIndexHeader(
             self._published_header.change_counter + 1,
             end.frame_count,
             database_pages,

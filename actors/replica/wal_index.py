@@ -44,7 +44,7 @@ _HEADER_STRUCT = struct.Struct("=III?BHIIII8s")
 _CHECKSUM_STRUCT = struct.Struct("=II")
 
 
-class IndexHeader(msgspec.Struct, frozen=True):
+class WalIndexHeader(msgspec.Struct, frozen=True):
     """The fields of the WAL-index header, which stores its numbers in the machine's byte order.
 
     Attributes:
@@ -70,7 +70,7 @@ class IndexHeader(msgspec.Struct, frozen=True):
         return head + _CHECKSUM_STRUCT.pack(*checksum(head, (0, 0), native_byte_order()))
 
     @classmethod
-    def decode(cls, encoded: bytes) -> IndexHeader:
+    def decode(cls, encoded: bytes) -> WalIndexHeader:
         """Decode one copy of the header. Raise `Corrupt` if SQLite would reject it."""
         if len(encoded) != _BYTES_PER_HEADER_COPY:
             raise Corrupt(
@@ -136,7 +136,7 @@ class WalIndex:
         self._blocks: list[WalIndexBlock] = []
         self._grow()
 
-    def read_header(self) -> IndexHeader:
+    def read_header(self) -> WalIndexHeader:
         """Read the header.
 
         Raise `Corrupt` if its two copies differ, which is impossible without a concurrent writer.
@@ -147,9 +147,9 @@ class WalIndex:
         )
         if first != second:
             raise Corrupt("a replica's SQLite WAL-index", "header", "the two copies of the header differ")
-        return IndexHeader.decode(first)
+        return WalIndexHeader.decode(first)
 
-    def publish_header(self, header: IndexHeader) -> None:
+    def publish_header(self, header: WalIndexHeader) -> None:
         """Store a new header, so that every later read snapshot includes the frames that it counts."""
         encoded = header.encode()
         self._wal_io.copy_to_mapped_memory(self._mmap_views[0], _BYTES_PER_HEADER_COPY, encoded)

@@ -49,7 +49,7 @@ class _WatchedHost:
     bookmarks_by_actor: dict[str, str] = field(default_factory=dict)
     actors_to_check: dict[str, None] = field(default_factory=dict)
     has_new_replica: asyncio.Event = field(default_factory=asyncio.Event)
-    last_report_source: str = ""
+    last_report_source_process: str = ""
     last_report_version: int = 0
 
 
@@ -76,8 +76,8 @@ class HealthMonitor:
         self._databases: dict[str, _WatchedDatabase] = {}
         self._dedicated_databases: dict[str, _WatchedDatabase] = {}
         self._hosts: dict[str, _WatchedHost] = {}
-        self._new_hosts: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
-        self._missed_polls: dict[str, int] = {}
+        self._hosts_to_start_polling: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
+        self._missed_poll_count_by_actor: dict[str, int] = {}
         self.health_by_actor: dict[str, ActorHealth] = {}
         self.silent_hosts: frozenset[str] = frozenset()
 
@@ -100,7 +100,7 @@ class HealthMonitor:
                 continue
             if copy.host not in self._hosts:
                 self._hosts[copy.host] = _WatchedHost()
-                self._new_hosts.put_nowait(copy.host)
+                self._hosts_to_start_polling.put_nowait(copy.host)
             host = self._hosts[copy.host]
             host.guests[copy.actor], host.actors_to_check[copy.actor] = database, None
             if copy != route.primary and copy not in kept:
@@ -116,14 +116,14 @@ class HealthMonitor:
                 self._hosts[copy.host].actors_to_check.pop(copy.actor, None)
             if copy not in keep:
                 self.health_by_actor.pop(copy.actor, None)
-                self._missed_polls.pop(copy.actor, None)
+                self._missed_poll_count_by_actor.pop(copy.actor, None)
 
     async def run(self) -> None:
         """Poll until cancelled. Each host has its own task, so that a silent one delays no other."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_dedicated_databases())
             while True:
-                group.create_task(self._watch_host(await self._new_hosts.get()))
+                group.create_task(self._watch_host(await self._hosts_to_start_polling.get()))
 
     # Hosts
 
@@ -135,7 +135,9 @@ class HealthMonitor:
                 await asyncio.sleep(pause := NEW_REPLICA_POLL_SECONDS)
                 host.has_new_replica.clear()
             try:
-                report = await proxy.changed_bookmarks(host.last_report_source, host.last_report_version)
+                report = await proxy.changed_bookmarks(
+                    host.last_report_source_process, host.last_report_version
+                )
             except Error:
                 self._set_host_silent(name, silent=True)
             else:
@@ -155,12 +157,12 @@ class HealthMonitor:
 
     def _apply_host_report(self, host: _WatchedHost, report: GuestBookmarks) -> None:
         if (report.source_process, report.version) != (
-            host.last_report_source,
+            host.last_report_source_process,
             host.last_report_version + 1,
         ):  # it lists every guest
             host.bookmarks_by_actor.clear()
             host.actors_to_check = dict.fromkeys(host.guests)
-        host.last_report_source, host.last_report_version = report.source_process, report.version
+        host.last_report_source_process, host.last_report_version = report.source_process, report.version
         for actor, bookmark in report.bookmarks.items():
             if bookmark:
                 host.bookmarks_by_actor[actor] = bookmark
@@ -230,27 +232,29 @@ class HealthMonitor:
         route, loop = self._dedicated_databases[name].route, asyncio.get_running_loop()
         if not route.primary.host:
             bookmark = await self._fetch_bookmark(route.primary.actor)
-            if (database := self._find_database_if_unmoved(route, route.primary)) is not None:
+            if (database := self._find_database_if_actors_unmoved(route, route.primary)) is not None:
                 self._record_primary_bookmark(database, bookmark or "", loop.time())
                 self._record_health(database, route.primary.actor, ActorHealth(bookmark is not None, 0.0))
         await asyncio.gather(*(self._poll_replica(route, one) for one in route.replicas if not one.host))
 
     async def _poll_replica(self, route: RouteEntry, replica: ActorPlacement) -> None:
         actor, bookmark = replica.actor, await self._fetch_bookmark(replica.actor)
-        if (database := self._find_database_if_unmoved(route, replica)) is None:
+        if (database := self._find_database_if_actors_unmoved(route, replica)) is None:
             return
-        silences = self._missed_polls.pop(actor, 0) + 1
+        silences = self._missed_poll_count_by_actor.pop(actor, 0) + 1
         if bookmark is not None:
             lag_ms = database.commit_history.lag_ms(bookmark, asyncio.get_running_loop().time())
             self._record_health(database, actor, ActorHealth(True, lag_ms))
             return
         self._record_health(database, actor, ActorHealth(alive=False))
         if silences < limits.MAX_MISSED_HEALTH_POLLS:
-            self._missed_polls[actor] = silences
+            self._missed_poll_count_by_actor[actor] = silences
         else:  # followers and clients report a silent primary, but only this watch notices a silent replica
             await self._peers.report_unresponsive_replica(actor)
 
-    def _find_database_if_unmoved(self, route: RouteEntry, copy: ActorPlacement) -> _WatchedDatabase | None:
+    def _find_database_if_actors_unmoved(
+        self, route: RouteEntry, copy: ActorPlacement
+    ) -> _WatchedDatabase | None:
         """Return the route's database, or None if the primary or replica moved or was removed during the poll."""
         found = self._databases.get(route.name)
         is_same = (

@@ -25,20 +25,20 @@ class ClientRouteSubscription:
         database_names: The databases that the client uses.
         changed_databases: Those of them that changed after the last response.
         last_response_version: The number of the last response.
-        last_request_sequence: The sequence number of the client's last request to change `database_names`.
+        last_subscribe_request_number: The sequence number of the client's last request to change `database_names`.
         needs_routing_policy: Whether the next response must carry the routing policy.
-        wakeup: Set while there is something to send.
+        has_changes_event: Set while there is something to send.
     """
 
     def __init__(self) -> None:
         self.id = token_hex(8)
         self.database_names: dict[str, None] = {}
         self.changed_databases: dict[str, None] = {}
-        self.last_response_version = self.last_request_sequence = 0
+        self.last_response_version = self.last_subscribe_request_number = 0
         self.last_polled_at = 0.0
         self.needs_routing_policy = True
-        self.wakeup = asyncio.Event()
-        self.wakeup.set()
+        self.has_changes_event = asyncio.Event()
+        self.has_changes_event.set()
         self._databases_in_last_response: dict[str, None] = {}
 
     async def wait_for_change(self, acknowledged: int) -> None:
@@ -47,7 +47,7 @@ class ClientRouteSubscription:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.ROUTE_POLL_SECONDS):
-                await self.wakeup.wait()
+                await self.has_changes_event.wait()
 
     def take_changed_databases(self, acknowledged: int) -> list[str]:
         """Advance the response version, and return the names of the databases whose routes the response must carry.
@@ -61,7 +61,7 @@ class ClientRouteSubscription:
             self.needs_routing_policy = True
         self._databases_in_last_response, self.changed_databases = self.changed_databases, {}
         self.last_response_version += 1
-        self.wakeup.clear()
+        self.has_changes_event.clear()
         return [*self._databases_in_last_response]
 
 
@@ -94,22 +94,22 @@ class ClientRouteSubscriptions:
     ) -> None:
         """Add and remove databases in a subscription. Ignore an unknown subscription and an out-of-order request."""
         subscriber = self._by_id.get(subscription_id)
-        if subscriber is None or sequence <= subscriber.last_request_sequence:
+        if subscriber is None or sequence <= subscriber.last_subscribe_request_number:
             return
-        subscriber.last_request_sequence = sequence
+        subscriber.last_subscribe_request_number = sequence
         self._remove_databases(subscriber, remove)
         for name in add:
             if name in subscriber.database_names or len(subscriber.database_names) < MAX_ROUTES_PER_CLIENT:
                 subscriber.database_names[name] = subscriber.changed_databases[name] = None
                 self._by_database.setdefault(name, {})[subscriber.id] = subscriber
-                subscriber.wakeup.set()
+                subscriber.has_changes_event.set()
 
     def notify(self, names: Iterable[str]) -> None:
         """Mark these databases as changed, and end the long polls of the clients that subscribe to them."""
         for name in names:
             for one in self._by_database.get(name, {}).values():
                 one.changed_databases[name] = None
-                one.wakeup.set()
+                one.has_changes_event.set()
 
     def notify_all(self, *, policy: bool = False, routes: bool = False) -> None:
         """Wake every client's long poll. With `policy` resend the routing policy, and with `routes` all routes."""
@@ -117,7 +117,7 @@ class ClientRouteSubscriptions:
             one.needs_routing_policy |= policy
             if routes:
                 one.changed_databases |= one.database_names
-            one.wakeup.set()
+            one.has_changes_event.set()
 
     def _remove_databases(self, subscription: ClientRouteSubscription, names: Iterable[str]) -> None:
         for name in names:

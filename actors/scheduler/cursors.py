@@ -35,7 +35,9 @@ _CURSOR_LOST_REASON: Final = "the cursor expired, or the database restarted or m
 class CursorStatistics(Protocol):
     """Counts the rows and time that a cursor's statement takes after the client has received the first batch."""
 
-    def count_cursor_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
+    def record_rows_after_first_batch(
+        self, sql: str, returned: int, rows_read: int, duration_ms: float
+    ) -> None:
         """Add the rows and time of a cursor's batches after the first to the query statistics."""
 
 
@@ -83,7 +85,7 @@ class CursorManager:
         return [
             (one.query, one.opened_at)
             for one in [*self._cursors_by_id.values()]
-            if one.is_running_after_response
+            if one.is_running_after_first_batch
         ]
 
     def handle_request(self, request: CursorRequest) -> Coroutine[object, object, CursorBatch | None] | None:
@@ -168,11 +170,11 @@ class Cursor:
     _error: Error | None = None
     _first_response_meta: StatementMeta | None = None
     _expiry_timer: asyncio.TimerHandle | None = None
-    _removal_task: asyncio.Task[None] | None = None
+    _batch_removal_task: asyncio.Task[None] | None = None
     _spooled_row_count = _stored = _stored_bytes = _last_batch_bytes = (
         0  # only the statement's thread changes these
     )
-    _released_batch_count = _released_bytes = _active_fetches = 0
+    _discarded_batch_count = _released_bytes = _active_fetches = 0
 
     def __init__(self, cursors: CursorManager, query: Query) -> None:
         self._manager, self.query = cursors, query
@@ -188,14 +190,14 @@ class Cursor:
         return self._stored_bytes - self._released_bytes
 
     @property
-    def has_responded(self) -> bool:
+    def has_sent_first_batch(self) -> bool:
         """Whether the first batch was sent to the client before the statement ended."""
         return self._first_response_meta is not None
 
     @property
-    def is_running_after_response(self) -> bool:
+    def is_running_after_first_batch(self) -> bool:
         """Whether the statement is still running after its first batch was sent to the client."""
-        return self.has_responded and not self._has_statement_ended
+        return self.has_sent_first_batch and not self._has_statement_ended
 
     # The statement's thread
 
@@ -283,10 +285,10 @@ class Cursor:
             return CursorBatch(b"", False, error_to_failure(self._error))
         if batch >= len(self._batch_sizes) and not self._has_statement_ended:
             return None
-        if not self._released_batch_count <= batch < len(self._batch_sizes):
+        if not self._discarded_batch_count <= batch < len(self._batch_sizes):
             raise CursorLost(self._manager.database_name, "the client fetched a batch out of order")
-        released = range(self._released_batch_count, batch)
-        self._released_batch_count, self._released_bytes = (
+        released = range(self._discarded_batch_count, batch)
+        self._discarded_batch_count, self._released_bytes = (
             batch,
             self._released_bytes + sum(self._batch_sizes[released.start : batch]),
         )
@@ -308,8 +310,8 @@ class Cursor:
         self.restart_expiry_timer()
         self._changed.set()
         if self._has_statement_ended:
-            self._removal_task = self._manager.loop.create_task(
-                self._remove_batches(self._removal_task, forget=True)
+            self._batch_removal_task = self._manager.loop.create_task(
+                self._remove_batches(self._batch_removal_task, forget=True)
             )
 
     def _publish_batch(self, size_bytes: int) -> None:
@@ -333,14 +335,16 @@ class Cursor:
         if self._first_response_meta is None:
             self.restart_expiry_timer()
         if self.is_closed or self._error is not None:
-            self._removal_task = cursors.loop.create_task(self._remove_batches(None, forget=self.is_closed))
+            self._batch_removal_task = cursors.loop.create_task(
+                self._remove_batches(None, forget=self.is_closed)
+            )
         if isinstance(self._error, Corrupt) and self._first_response_meta is not None:
             cursors.on_corrupt(self._error)
 
     def _record_statistics(self, first: Rows) -> None:
         final, reported = first.meta, self._first_response_meta or first.meta
         rows_read = max(final.rows_read, len(first.rows) + self._spooled_row_count) if final.rows_read else 0
-        self._manager.statistics.count_cursor_batches(
+        self._manager.statistics.record_rows_after_first_batch(
             self.query.statements[0].sql,
             self._spooled_row_count,
             rows_read - (reported.rows_read or 0),
@@ -352,7 +356,7 @@ class Cursor:
         if earlier is not None:
             await earlier
         await wait_until(lambda: not self._active_fetches)
-        batches, self._released_batch_count = range(self._released_batch_count, self._stored), self._stored
+        batches, self._discarded_batch_count = range(self._discarded_batch_count, self._stored), self._stored
         await threads.run_in_thread(self._delete_batch_files, batches)
         self._released_bytes = self._stored_bytes
         if forget:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from raylite.actors.scheduler.request import SEE_QUERIES_ADVICE
+from raylite.actors.scheduler.request import SEE_QUERIES_COMMAND_HINT
 from raylite.policies.errors import Overloaded
 
 MAX_HOST_QUERIES_IN_FLIGHT: Final = 16_384
@@ -47,7 +47,7 @@ class AdmissionControl:
                 f"the host of database {database!r} has reached its limit of {limit:,} queries in flight, "
                 f"and {own:,} of them belong to this database"
             )
-            raise Overloaded(what, limit, SEE_QUERIES_ADVICE)
+            raise Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT)
 
 
 class FairSemaphore:
@@ -59,7 +59,7 @@ class FairSemaphore:
     """
 
     def __init__(self, limit: int, further_limit: int) -> None:
-        self._limit, self._limit_for_existing_holders = limit, further_limit
+        self._slot_count, self._slots_usable_by_existing_holders = limit, further_limit
         self._slot_counts_by_holder: dict[SlotAvailableCallback, int] = {}
         self._used_slots = 0
         self._waiting_holders: dict[SlotAvailableCallback, None] = {}
@@ -100,7 +100,9 @@ class FairSemaphore:
 
     def _has_free_slot(self, holder: SlotAvailableCallback) -> bool:
         return self._used_slots < (
-            self._limit_for_existing_holders if holder in self._slot_counts_by_holder else self._limit
+            self._slots_usable_by_existing_holders
+            if holder in self._slot_counts_by_holder
+            else self._slot_count
         )
 
     def _grant_slot(self, holder: SlotAvailableCallback) -> None:

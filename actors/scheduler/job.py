@@ -14,7 +14,7 @@ JOB_CHECK_INTERVAL_SECONDS: Final = 0.01
 """Interval at which the event loop checks the jobs on worker threads, for example for timeouts."""
 STUCK_JOB_CHECK_INTERVAL_SECONDS: Final = 0.25
 """Interval at which the event loop checks a job that cannot be stopped."""
-_FIRST_POLL_INTERVAL_SECONDS: Final = 0.001
+_FIRST_CONDITION_POLL_SECONDS: Final = 0.001
 
 
 class ThreadJob(Generic[T]):
@@ -24,7 +24,8 @@ class ThreadJob(Generic[T]):
         on_done: Called on the loop with the finished job.
         periodic_check: Called on the loop every `JOB_CHECK_INTERVAL_SECONDS` while the job runs.
         completion_lock: A lock that the thread releases when the function has returned.
-        must_wake_loop: Whether the thread must wake the loop, because the loop does not block on `completion_lock`.
+        must_wake_event_loop_when_done: Whether the thread must wake the loop, because the loop does not block on
+            `completion_lock`.
     """
 
     __slots__ = (
@@ -32,7 +33,7 @@ class ThreadJob(Generic[T]):
         "_function",
         "_result",
         "completion_lock",
-        "must_wake_loop",
+        "must_wake_event_loop_when_done",
         "on_done",
         "periodic_check",
     )
@@ -46,7 +47,7 @@ class ThreadJob(Generic[T]):
         self._function, self.on_done, self.periodic_check = function, done, watch
         self._error: BaseException | None = None
         self.completion_lock = machine.current_machine.new_wakeup_lock()
-        self.must_wake_loop = False
+        self.must_wake_event_loop_when_done = False
 
     def run(self) -> None:
         """Call the function and keep its result or exception."""
@@ -64,7 +65,7 @@ class ThreadJob(Generic[T]):
 
 async def wait_until(condition: Callable[[], object]) -> None:
     """Poll a condition at growing intervals, so that a wait for a stuck thread costs little."""
-    pause = _FIRST_POLL_INTERVAL_SECONDS
+    pause = _FIRST_CONDITION_POLL_SECONDS
     while not condition():
         await asyncio.sleep(pause)
         pause = min(1.5 * pause, STUCK_JOB_CHECK_INTERVAL_SECONDS)

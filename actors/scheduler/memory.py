@@ -37,13 +37,13 @@ T = TypeVar("T")
 
 MAX_OUT_OF_MEMORY_ATTEMPTS: Final = 3
 """The most attempts at a query that runs out of memory, if other queries may be the cause."""
-EXTRA_RESULT_MEMORY_BYTES: Final = 64 << 20
+HOST_RESULT_MEMORY_HEADROOM_BYTES: Final = 64 << 20
 """Memory that a host allows for query results, in addition to one result of the largest permitted size."""
 _ROW_OVERHEAD_BYTES: Final = 64
 """The memory that Python needs for a row beyond its encoded size."""
-_MIN_STOPPABLE_USAGE_HEAP_DIVISOR: Final = 32
+_HEAP_DIVISOR_FOR_MIN_QUERY_TO_ABORT: Final = 32
 """A query is stopped to free memory only if it uses at least the heap limit divided by this number."""
-_MIN_CHECKS_BEFORE_STOPPING_QUERY: Final = 3
+_MIN_MEMORY_CHECKS_BEFORE_ABORT: Final = 3
 """The number of memory checks that must measure a query before it is stopped in favour of other queries.
 
 The first check cannot tell which query holds the memory.
@@ -59,23 +59,23 @@ class QueryMemoryMeter:
 
     Attributes:
         attributed_heap_bytes: The growth of the heap that is attributed to the query.
-        checks_under_pressure: How many periodic checks measured the query while the heap was under pressure.
+        memory_pressure_check_count: How many periodic checks measured the query while the heap was under pressure.
         is_paused: Whether the query's thread is paused, because queries run one at a time under memory pressure.
         is_paused_until_next_check: Whether the query stays paused until the next check.
-        ran_concurrently: Whether another query ran at the same time.
-        heap_bytes_when_stopped: The heap's size when the query was aborted for using the most memory, or 0.
+        overlapped_other_query: Whether another query ran at the same time.
+        heap_bytes_when_aborted: The heap's size when the query was aborted for using the most memory, or 0.
     """
 
     def __init__(self, deadline: QueryDeadline, results: ResultLimits) -> None:
         self.deadline, self.result_limits = deadline, results
         self.heap_bytes_at_start = apsw.memory_used()
-        self.attributed_heap_bytes = self.checks_under_pressure = self.heap_bytes_when_stopped = 0
-        self.is_paused = self.is_paused_until_next_check = self.ran_concurrently = False
+        self.attributed_heap_bytes = self.memory_pressure_check_count = self.heap_bytes_when_aborted = 0
+        self.is_paused = self.is_paused_until_next_check = self.overlapped_other_query = False
 
     @property
     def result_bytes(self) -> int:
         """The memory of the rows that the query has returned so far."""
-        return self.result_limits.bytes + _ROW_OVERHEAD_BYTES * self.result_limits.rows
+        return self.result_limits.used_bytes + _ROW_OVERHEAD_BYTES * self.result_limits.rows
 
 
 class MemoryBudget:
@@ -101,7 +101,7 @@ class MemoryBudget:
         """Open a SQLite connection with `connect`, within the memory budget."""
         return connect()
 
-    def check(self) -> None:
+    def stop_query_if_over_budget(self) -> None:
         """Stop a running query if the budget is exhausted. Call this every few milliseconds."""
 
     def close(self) -> None:
@@ -111,24 +111,24 @@ class MemoryBudget:
 class SharedMemoryBudget(MemoryBudget):
     """Limits the SQLite heap and the result memory that the databases of one host share.
 
-    Call `check` and `close` on the event loop, and the other methods on worker threads.
+    Call `stop_query_if_over_budget` and `close` on the event loop, and the other methods on worker threads.
     """
 
     def __init__(self, config: Config) -> None:
         heap = config.sqlite_heap_bytes
-        self._pressure_threshold_bytes, self._query_stop_threshold_bytes = heap // 2, heap * 3 // 4
-        self._min_stoppable_usage_bytes = heap // _MIN_STOPPABLE_USAGE_HEAP_DIVISOR
+        self._pressure_threshold_bytes, self._heap_abort_threshold_bytes = heap // 2, heap * 3 // 4
+        self._min_query_bytes_to_abort = heap // _HEAP_DIVISOR_FOR_MIN_QUERY_TO_ABORT
         # Whatever the settings are, raylite's own queries must be able to return a row of the largest size.
         self._max_result_bytes = (
             max(config.result_bytes, limits.ROW_BYTES)
             + _ROW_OVERHEAD_BYTES * config.result_rows
-            + EXTRA_RESULT_MEMORY_BYTES
+            + HOST_RESULT_MEMORY_HEADROOM_BYTES
         )
         self._running_query_meters: dict[
             QueryMemoryMeter, None
         ] = {}  # threads change it, so read it through a copy
-        self._unpaused_query_meter: QueryMemoryMeter | None = None
-        self._stopped_query_meter: QueryMemoryMeter | None = None
+        self._meter_of_query_allowed_to_run: QueryMemoryMeter | None = None
+        self._aborted_query_meter: QueryMemoryMeter | None = None
         self._memory_release_deadline = 0.0
         self._last_heap_used_bytes = self._round_robin_counter = self._started_query_count = 0
         apsw.hard_heap_limit(heap)
@@ -159,12 +159,14 @@ class SharedMemoryBudget(MemoryBudget):
             ):
                 return execution
             if query.step > 0 and not engine.in_transaction:  # SQLite has rolled back the transaction
-                if self._is_heap_held_by_others(meter):
+                if self._is_heap_held_by_other_queries(meter):
                     return ExecutionResult([], False, TransactionLost(query.database, _HEAP_EXHAUSTED_REASON))
                 return execution
             if sink is not None and sink.has_started:
                 return execution
-            if attempts == MAX_OUT_OF_MEMORY_ATTEMPTS or not self._should_retry(meter, ends_at - boottime()):
+            if attempts == MAX_OUT_OF_MEMORY_ATTEMPTS or not self._should_retry_after_out_of_memory(
+                meter, ends_at - boottime()
+            ):
                 return execution
             if query.transaction and not query.step:
                 engine.roll_back()  # the first query begins the transaction again
@@ -173,36 +175,38 @@ class SharedMemoryBudget(MemoryBudget):
     def track_usage(self, engine: Engine) -> Generator[QueryMemoryMeter]:
         """Meter the memory that one connection uses until the block exits."""
         deadline = engine.deadline
-        while self._stopped_query_meter is not None and boottime() < self._memory_release_deadline:
+        while self._aborted_query_meter is not None and boottime() < self._memory_release_deadline:
             machine.current_machine.sleep(_MEMORY_POLL_SECONDS)
         meter = QueryMemoryMeter(deadline, engine.result_limits)
-        meter.ran_concurrently = bool(self._running_query_meters)
+        meter.overlapped_other_query = bool(self._running_query_meters)
         self._started_query_count += 1
         started, self._running_query_meters[meter] = self._started_query_count, None
-        deadline.wait_for_turn = lambda: self._pause_while_other_query_runs(meter)
+        deadline.pause_under_memory_pressure = lambda: self._pause_while_other_query_runs(meter)
         try:
             yield meter
         finally:
-            deadline.wait_for_turn = None
+            deadline.pause_under_memory_pressure = None
             del self._running_query_meters[meter]
-            meter.ran_concurrently = meter.ran_concurrently or self._started_query_count != started
-            if self._stopped_query_meter is meter:
-                self._stopped_query_meter = None
+            meter.overlapped_other_query = (
+                meter.overlapped_other_query or self._started_query_count != started
+            )
+            if self._aborted_query_meter is meter:
+                self._aborted_query_meter = None
 
-    def _should_retry(self, meter: QueryMemoryMeter, seconds: float) -> bool:
+    def _should_retry_after_out_of_memory(self, meter: QueryMemoryMeter, seconds: float) -> bool:
         """Return whether a query that lacked memory should run again. If so, wait up to `seconds` for memory."""
-        if not meter.ran_concurrently:
+        if not meter.overlapped_other_query:
             return False
-        if meter.heap_bytes_when_stopped - apsw.memory_used() >= self._min_stoppable_usage_bytes:
+        if meter.heap_bytes_when_aborted - apsw.memory_used() >= self._min_query_bytes_to_abort:
             return False  # stopping it freed the memory
         self._wait_for_memory_pressure_to_end(seconds)
         return True
 
-    def _is_heap_held_by_others(self, meter: QueryMemoryMeter) -> bool:
+    def _is_heap_held_by_other_queries(self, meter: QueryMemoryMeter) -> bool:
         """Return whether the heap is still under pressure after a failed query has freed its own memory."""
         return (
-            meter.ran_concurrently
-            and not meter.heap_bytes_when_stopped
+            meter.overlapped_other_query
+            and not meter.heap_bytes_when_aborted
             and apsw.memory_used() >= self._pressure_threshold_bytes
         )
 
@@ -217,16 +221,20 @@ class SharedMemoryBudget(MemoryBudget):
             self._wait_for_memory_pressure_to_end(_MEMORY_RELEASE_WAIT_SECONDS)
         return connect()
 
-    def check(self) -> None:
+    def stop_query_if_over_budget(self) -> None:
         """Attribute heap growth to running queries, and stop one if over budget. Call this every few milliseconds."""
         meters = [*self._running_query_meters]
         self._enforce_result_memory_limit(meters)
         before, used = self._last_heap_used_bytes, apsw.memory_used()
         self._last_heap_used_bytes = used
         if used < self._pressure_threshold_bytes or not meters:
-            self._unpaused_query_meter = None
+            self._meter_of_query_allowed_to_run = None
             for meter in meters:
-                meter.attributed_heap_bytes, meter.checks_under_pressure, meter.is_paused_until_next_check = (
+                (
+                    meter.attributed_heap_bytes,
+                    meter.memory_pressure_check_count,
+                    meter.is_paused_until_next_check,
+                ) = (
                     0,
                     0,
                     False,
@@ -234,34 +242,36 @@ class SharedMemoryBudget(MemoryBudget):
                 meter.heap_bytes_at_start = used
             return
         self._round_robin_counter += 1
-        self._unpaused_query_meter = meters[self._round_robin_counter % len(meters)]
+        self._meter_of_query_allowed_to_run = meters[self._round_robin_counter % len(meters)]
         for meter in meters:
             if not meter.is_paused_until_next_check:
-                growth = used - (before if meter.checks_under_pressure else meter.heap_bytes_at_start)
+                growth = used - (before if meter.memory_pressure_check_count else meter.heap_bytes_at_start)
                 meter.attributed_heap_bytes = max(0, meter.attributed_heap_bytes + growth)
-            meter.checks_under_pressure += 1
-            meter.is_paused_until_next_check = meter.is_paused and meter is not self._unpaused_query_meter
-        if used >= self._query_stop_threshold_bytes:
-            self._stop_largest_query(meters, used)
+            meter.memory_pressure_check_count += 1
+            meter.is_paused_until_next_check = (
+                meter.is_paused and meter is not self._meter_of_query_allowed_to_run
+            )
+        if used >= self._heap_abort_threshold_bytes:
+            self._abort_largest_query(meters, used)
 
-    def _stop_largest_query(self, meters: list[QueryMemoryMeter], used: int) -> None:
-        if self._stopped_query_meter in meters and boottime() < self._memory_release_deadline:
+    def _abort_largest_query(self, meters: list[QueryMemoryMeter], used: int) -> None:
+        if self._aborted_query_meter in meters and boottime() < self._memory_release_deadline:
             return
         # Of equal charges the newest query's counts, because it loses least if it has to run again.
-        running = [one for one in reversed(meters) if not one.heap_bytes_when_stopped]
+        running = [one for one in reversed(meters) if not one.heap_bytes_when_aborted]
         largest = max(running, key=lambda one: one.attributed_heap_bytes, default=None)
-        if largest is None or largest.attributed_heap_bytes < self._min_stoppable_usage_bytes:
+        if largest is None or largest.attributed_heap_bytes < self._min_query_bytes_to_abort:
             return
-        if len(meters) > 1 and largest.checks_under_pressure < _MIN_CHECKS_BEFORE_STOPPING_QUERY:
+        if len(meters) > 1 and largest.memory_pressure_check_count < _MIN_MEMORY_CHECKS_BEFORE_ABORT:
             return
-        largest.heap_bytes_when_stopped = used
-        self._stopped_query_meter, self._memory_release_deadline = (
+        largest.heap_bytes_when_aborted = used
+        self._aborted_query_meter, self._memory_release_deadline = (
             largest,
             boottime() + _MEMORY_RELEASE_WAIT_SECONDS,
         )
-        largest.deadline.interrupt(out_of_memory_error(self._query_stop_threshold_bytes))
+        largest.deadline.interrupt(out_of_memory_error(self._heap_abort_threshold_bytes))
         if largest not in self._running_query_meters:
-            self._stopped_query_meter = None
+            self._aborted_query_meter = None
 
     def _enforce_result_memory_limit(self, meters: list[QueryMemoryMeter]) -> None:
         running = [one for one in meters if one.deadline.stop_error is None and one.deadline.is_running]
@@ -280,8 +290,8 @@ class SharedMemoryBudget(MemoryBudget):
         """
         deadline = meter.deadline
         while (
-            meter.checks_under_pressure
-            and (turn := self._unpaused_query_meter) is not meter
+            meter.memory_pressure_check_count
+            and (turn := self._meter_of_query_allowed_to_run) is not meter
             and turn in self._running_query_meters
         ):
             if deadline.stop_error is not None or boottime() > deadline.ends_at:

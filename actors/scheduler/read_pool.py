@@ -12,11 +12,16 @@ from typing import Protocol
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
-from raylite.actors.scheduler.isolated import IsolatedReader
-from raylite.actors.scheduler.isolated_protocol import DatabaseFile, extension_names
 from raylite.actors.scheduler.job import ThreadJob, wait_until
 from raylite.actors.scheduler.memory import MemoryBudget
-from raylite.actors.scheduler.request import SEE_QUERIES_ADVICE, RequestEvent, RequestQueue, ScheduledRequest
+from raylite.actors.scheduler.request import (
+    SEE_QUERIES_COMMAND_HINT,
+    RequestEvent,
+    RequestQueue,
+    ScheduledRequest,
+)
+from raylite.actors.scheduler.subprocess_protocol import DatabaseFile, extension_names
+from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.scheduler.watchdog import interrupt_overdue_statement
 from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.sqlite.batching import ResultBatchSink
@@ -31,20 +36,20 @@ from raylite.policies.sql.hints import FastStatementCache
 
 ReadResult = tuple[ExecutionResult, Bookmark]
 """The result of a read, and a log position at or after the newest commit that the read saw."""
-WriterCounters = tuple[int, int, int]
+WriterChangeCounters = tuple[int, int, int]
 
 
 class ReadSource(Protocol):
     """The state of a primary's or replica's database file that a `ReadPool` needs to run reads on it."""
 
-    def wait_for_read_position(self, deadline: float) -> Bookmark:
+    def wait_for_position_seen_by_reads(self, deadline: float) -> Bookmark:
         """Return a log position that covers every commit that a finished read has seen.
 
         A worker thread may block here.
         """
         ...
 
-    def writer_counters(self) -> WriterCounters:
+    def writer_change_counters(self) -> WriterChangeCounters:
         """Return the values of `last_insert_rowid()`, `changes()` and `total_changes()`."""
         ...
 
@@ -76,20 +81,20 @@ class _ReadConnection:
     """A read-only connection in this process. A worker thread opens it for its first read."""
 
     def __init__(self, open_engine: Callable[[], Engine], memory: MemoryBudget) -> None:
-        self._open_engine, self._memory_budget = open_engine, memory
+        self._engine_factory, self._memory_budget = open_engine, memory
         self.engine: Engine | None = None
 
     def execute(
         self,
         query: Query,
         seconds: float,
-        counters: WriterCounters,
+        counters: WriterChangeCounters,
         budget: float = math.inf,
         sink: ResultBatchSink | None = None,
     ) -> ExecutionResult:
         if self.engine is None:
             try:
-                self.engine = self._memory_budget.open_connection(self._open_engine)
+                self.engine = self._memory_budget.open_connection(self._engine_factory)
             except Corrupt as error:
                 return ExecutionResult([], False, error)
         self.engine.set_change_counters(counters)
@@ -105,7 +110,7 @@ class _ReadConnection:
             engine.close()
 
 
-_Reader = _ReadConnection | IsolatedReader
+_ConnectionOrSubprocessReader = _ReadConnection | SubprocessReader
 
 
 class ReadPool:
@@ -145,7 +150,7 @@ class ReadPool:
         open_engine = partial(
             Engine.open_primary_reader if on_primary else Engine.open_replica_reader, path, config, extensions
         )
-        resources = self._resources = workers.resources
+        resources = self._sql_resources = workers.resources
         self.admission_control, self._allows_reads_on_event_loop = (
             resources.admission_control,
             resources.allows_sql_on_event_loop,
@@ -154,17 +159,17 @@ class ReadPool:
             _ReadConnection(open_engine, resources.memory_budget) for _ in range(limits.READ_CONNECTIONS)
         ]
         self._free_short_read_connections = [_ReadConnection(open_engine, resources.memory_budget)]
-        self._file, self._isolated_read_count = (
+        self._file, self._subprocess_read_count = (
             DatabaseFile(os.fsencode(path), on_primary, extension_names(extensions)),
             0,
         )
-        self._new_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
+        self._first_attempt_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
         self._slow_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
-        self._isolated_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
-        self._running_reads: dict[_Reader, ScheduledRequest] = {}
-        self._fast_sql_hints = FastStatementCache(exclude_counts=True)
+        self._subprocess_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
+        self._running_reads: dict[_ConnectionOrSubprocessReader, ScheduledRequest] = {}
+        self._known_fast_statements = FastStatementCache(exclude_counts=True)
         self._wal_restart_pause_timer: asyncio.TimerHandle | None = None
-        self._is_scheduling = self._is_closed = False
+        self._is_starting_queued_reads = self._is_closed = False
         workers.add_idle_callback(self._close_connections)
 
     @property
@@ -176,7 +181,7 @@ class ReadPool:
     def pins_wal(self) -> bool:
         """Whether a read is running that may keep the WAL from restarting for a long time."""
         return (
-            len(self._free_long_read_connections) < limits.READ_CONNECTIONS or self._isolated_read_count > 0
+            len(self._free_long_read_connections) < limits.READ_CONNECTIONS or self._subprocess_read_count > 0
         )
 
     def try_read_on_event_loop(self, query: Query, seconds: float) -> ReadResult | None:
@@ -186,7 +191,7 @@ class ReadPool:
         if (
             query.only_reads
             or not self._free_long_read_connections
-            or not self._fast_sql_hints.is_fast(query.statements)
+            or not self._known_fast_statements.is_fast(query.statements)
         ):
             return None
         engine, source = self._free_long_read_connections[-1].engine, self._read_source
@@ -194,16 +199,18 @@ class ReadPool:
             return None
         began, engine.is_on_event_loop = boottime(), True
         try:
-            engine.set_change_counters(source.writer_counters())
+            engine.set_change_counters(source.writer_change_counters())
             execution = engine.execute(query, seconds, None, limits.SLOW_QUERY_THRESHOLD_SECONDS)
         finally:
             engine.is_on_event_loop = False
         took = boottime() - began
         self._workers.add_loop_blocked_time(took)
-        if execution.over_budget_sql or took > limits.SLOW_QUERY_THRESHOLD_SECONDS:
-            self._fast_sql_hints.mark_slow(query.statements)
+        if execution.sql_over_time_budget or took > limits.SLOW_QUERY_THRESHOLD_SECONDS:
+            self._known_fast_statements.mark_slow(query.statements)
         return (
-            None if execution.over_budget_sql else (execution, source.wait_for_read_position(began + seconds))
+            None
+            if execution.sql_over_time_budget
+            else (execution, source.wait_for_position_seen_by_reads(began + seconds))
         )
 
     def submit(self, request: ScheduledRequest) -> None:
@@ -211,18 +218,18 @@ class ReadPool:
         # Read-only tokens have their own limit, so that they cannot fill the queue of other clients.
         is_untrusted = request.query.only_reads
         waiting = (
-            len(self._isolated_read_queue)
+            len(self._subprocess_read_queue)
             if is_untrusted
-            else len(self._new_read_queue) + len(self._slow_read_queue)
+            else len(self._first_attempt_read_queue) + len(self._slow_read_queue)
         )
         limit = limits.WAITING_QUERIES // 2
         if self._is_closed:
             self._outcome_handler.fail_request(request, self._closed_error())
         elif waiting >= limit:
             what = f"the read queue of database {self._database_name!r} is full ({limit:,} reads)"
-            self._outcome_handler.fail_request(request, Overloaded(what, limit, SEE_QUERIES_ADVICE))
+            self._outcome_handler.fail_request(request, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT))
         else:
-            (self._isolated_read_queue if is_untrusted else self._new_read_queue).push(request)
+            (self._subprocess_read_queue if is_untrusted else self._first_attempt_read_queue).push(request)
             self._start_queued_reads()
 
     def stop(self) -> None:
@@ -230,12 +237,12 @@ class ReadPool:
         self._is_closed = True
         if self._wal_restart_pause_timer is not None:
             self._wal_restart_pause_timer.cancel()
-        self._resources.long_read_slots.cancel_wait(self._start_queued_reads)
-        self._resources.isolated_reader_slots.cancel_wait(self._start_queued_reads)
+        self._sql_resources.long_read_slots.cancel_wait(self._start_queued_reads)
+        self._sql_resources.subprocess_reader_slots.cancel_wait(self._start_queued_reads)
         for request in (
-            *self._new_read_queue.drain(),
+            *self._first_attempt_read_queue.drain(),
             *self._slow_read_queue.drain(),
-            *self._isolated_read_queue.drain(),
+            *self._subprocess_read_queue.drain(),
         ):
             self._outcome_handler.fail_request(request, self._closed_error())
 
@@ -250,47 +257,47 @@ class ReadPool:
     def _close_connections(self) -> None:
         for connection in (*self._free_long_read_connections, *self._free_short_read_connections):
             connection.close()
-        for reader in self._resources.free_isolated_readers:
+        for reader in self._sql_resources.free_subprocess_readers:
             reader.close_file(self._file)
 
     def _start_queued_reads(self) -> None:
-        if self._is_scheduling:
+        if self._is_starting_queued_reads:
             return
-        self._is_scheduling = True
+        self._is_starting_queued_reads = True
         try:
             while self._start_next_read():
                 pass
         finally:
-            self._is_scheduling = False
+            self._is_starting_queued_reads = False
 
     def _start_next_read(self) -> bool:
         if (
             (request := self._slow_read_queue.first())
             and self._free_long_read_connections
             and self._may_start_long_read(request)
-            and self._resources.long_read_slots.try_acquire(self._start_queued_reads)
+            and self._sql_resources.long_read_slots.try_acquire(self._start_queued_reads)
         ):
             self._slow_read_queue.remove(request)
             self._start_long_read(request)
         elif (
-            (request := self._new_read_queue.first())
+            (request := self._first_attempt_read_queue.first())
             and self._free_long_read_connections
             and not self._read_source.needs_wal_restart()
-            and self._resources.long_read_slots.try_acquire(self._start_queued_reads)
+            and self._sql_resources.long_read_slots.try_acquire(self._start_queued_reads)
         ):
-            self._new_read_queue.remove(request)
+            self._first_attempt_read_queue.remove(request)
             self._start_long_read(request)
         elif request and self._free_short_read_connections:
-            self._new_read_queue.remove(request)
+            self._first_attempt_read_queue.remove(request)
             self._start_short_read(request)
         elif (
-            (request := self._isolated_read_queue.first())
-            and self._isolated_read_count < limits.MAX_READER_PROCESSES
+            (request := self._subprocess_read_queue.first())
+            and self._subprocess_read_count < limits.MAX_READER_PROCESSES
             and self._may_start_long_read(request)
-            and self._resources.isolated_reader_slots.try_acquire(self._start_queued_reads)
+            and self._sql_resources.subprocess_reader_slots.try_acquire(self._start_queued_reads)
         ):
-            self._isolated_read_queue.remove(request)
-            self._start_isolated_read(request)
+            self._subprocess_read_queue.remove(request)
+            self._start_subprocess_read(request)
         else:
             return False
         return True
@@ -325,16 +332,16 @@ class ReadPool:
 
     def _make_cursor_executor(
         self, request: ScheduledRequest, cursor: Cursor, connection: _ReadConnection
-    ) -> Callable[[Query, float, WriterCounters], ExecutionResult]:
+    ) -> Callable[[Query, float, WriterChangeCounters], ExecutionResult]:
         """Return a function that runs a read, and responds with its first batch while the rest goes to the cursor."""
         loop = asyncio.get_running_loop()
 
         def respond(first: ExecutionResult) -> None:
-            position = self._read_source.wait_for_read_position(request.deadline)
+            position = self._read_source.wait_for_position_seen_by_reads(request.deadline)
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self._respond_with_first_batch, request, first, position)
 
-        def execute(query: Query, seconds: float, counters: WriterCounters) -> ExecutionResult:
+        def execute(query: Query, seconds: float, counters: WriterChangeCounters) -> ExecutionResult:
             cursor.send_first_batch = respond
             try:
                 return cursor.run_and_spool(partial(connection.execute, query, seconds, counters, math.inf))
@@ -353,7 +360,7 @@ class ReadPool:
 
     def _release_long_read_connection(self, connection: _ReadConnection) -> None:
         self._free_long_read_connections.append(connection)
-        self._resources.long_read_slots.release(self._start_queued_reads)
+        self._sql_resources.long_read_slots.release(self._start_queued_reads)
 
     def _start_short_read(self, request: ScheduledRequest) -> None:
         connection = self._free_short_read_connections.pop()
@@ -362,35 +369,35 @@ class ReadPool:
             request, connection, execute, partial(self._free_short_read_connections.append, connection)
         )
 
-    def _start_isolated_read(self, request: ScheduledRequest) -> None:
-        free = self._resources.free_isolated_readers
+    def _start_subprocess_read(self, request: ScheduledRequest) -> None:
+        free = self._sql_resources.free_subprocess_readers
         reader = free.pop()
-        self._isolated_read_count += 1
+        self._subprocess_read_count += 1
 
         def release() -> None:
             free.append(reader)
-            self._isolated_read_count -= 1
-            self._resources.isolated_reader_slots.release(self._start_queued_reads)
+            self._subprocess_read_count -= 1
+            self._sql_resources.subprocess_reader_slots.release(self._start_queued_reads)
 
         self._run_read_on_thread(request, reader, partial(reader.execute, file=self._file), release)
 
     def _run_read_on_thread(
         self,
         request: ScheduledRequest,
-        reader: _Reader,
-        execute: Callable[[Query, float, WriterCounters], ExecutionResult],
+        reader: _ConnectionOrSubprocessReader,
+        execute: Callable[[Query, float, WriterChangeCounters], ExecutionResult],
         release: Callable[[], None],
     ) -> None:
         source = self._read_source
 
         def read() -> ReadResult:
-            execution = execute(request.query, request.deadline - boottime(), source.writer_counters())
-            return execution, source.wait_for_read_position(request.deadline)
+            execution = execute(request.query, request.deadline - boottime(), source.writer_change_counters())
+            return execution, source.wait_for_position_seen_by_reads(request.deadline)
 
         def done(job: ThreadJob[ReadResult]) -> None:
             del self._running_reads[reader]
             release()
-            if request.cursor is not None and request.cursor.has_responded:
+            if request.cursor is not None and request.cursor.has_sent_first_batch:
                 with contextlib.suppress(Error):  # the cursor reports the outcome, but a bug must surface
                     job.result()
             elif not request.is_finished:
@@ -414,7 +421,7 @@ class ReadPool:
             raise
         if self._is_closed:
             self._outcome_handler.fail_request(request, self._closed_error())
-        elif execution.over_budget_sql:
+        elif execution.sql_over_time_budget:
             request.apply_event(RequestEvent.REQUEUE)
             self._slow_read_queue.push(request)
         else:
@@ -423,10 +430,10 @@ class ReadPool:
                 and execution.error is None
                 and not (execution.needs_writer or request.query.only_reads)
             ):
-                self._fast_sql_hints.record_durations(request.query.statements, execution.results)
+                self._known_fast_statements.record_durations(request.query.statements, execution.results)
             self._outcome_handler.on_read_finished(request, execution, position)
 
-    def _check_running_read(self, reader: _Reader, request: ScheduledRequest) -> None:
+    def _check_running_read(self, reader: _ConnectionOrSubprocessReader, request: ScheduledRequest) -> None:
         if self._is_closed:
             reader.interrupt()
         if (
@@ -441,7 +448,7 @@ class ReadPool:
     def _on_queue_timeout(self, request: ScheduledRequest) -> None:
         what = f"the query timed out waiting for a read connection of database {self._database_name!r}"
         self._outcome_handler.fail_request(
-            request, Overloaded(what, len(self._running_reads), SEE_QUERIES_ADVICE)
+            request, Overloaded(what, len(self._running_reads), SEE_QUERIES_COMMAND_HINT)
         )
 
     def _closed_error(self) -> Unreachable:

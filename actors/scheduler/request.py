@@ -14,7 +14,9 @@ from raylite.actors.scheduler.cursors import Cursor
 from raylite.policies import limits
 from raylite.policies.query import Query
 
-SEE_QUERIES_ADVICE: Final = "Run `raylite queries` to see what is blocking the database, then try again."
+SEE_QUERIES_COMMAND_HINT: Final = (
+    "Run `raylite queries` to see what is blocking the database, then try again."
+)
 
 
 class RequestState(enum.IntEnum):
@@ -78,7 +80,9 @@ class ScheduledRequest:
     @property
     def queue_deadline(self) -> float:
         """The time at which a queued request is rejected: early enough for the error to reach the client."""
-        return self.deadline - min(limits.RESPONSE_GRACE_SECONDS, (self.deadline - self.arrived_at) / 10)
+        return self.deadline - min(
+            limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS, (self.deadline - self.arrived_at) / 10
+        )
 
 
 R = TypeVar("R", bound=ScheduledRequest)

@@ -11,8 +11,8 @@ from itertools import islice
 from typing import Final
 
 from raylite.actors.scheduler.fairness import MAX_HOST_QUERIES_IN_FLIGHT, AdmissionControl, FairSemaphore
-from raylite.actors.scheduler.isolated import IsolatedReader
 from raylite.actors.scheduler.memory import MemoryBudget, SharedMemoryBudget
+from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.scheduler.thread_pool import ThreadPool
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.policies import limits
@@ -23,15 +23,15 @@ MAX_HOST_LONG_READS: Final = 64
 
 Any further read may run for `SLOW_QUERY_THRESHOLD_SECONDS`, and must then wait for a slot.
 """
-LONG_READ_FAIRNESS_THRESHOLD: Final = 16
+LONG_READS_UNTIL_ONE_PER_DATABASE: Final = 16
 """Once a host runs this many long reads, only a database without a running long read may start one."""
-HOST_ISOLATED_READER_COUNT: Final = 4
+HOST_SUBPROCESS_READER_COUNT: Final = 4
 """The number of child processes in which a host runs the queries of read-only tokens. Each takes about 25 MB."""
 MAX_HOST_LOOP_BLOCK_SECONDS: Final = 0.01
 """Total time for which all hosted databases may block the host's event loop before it handles other events."""
 HOST_STATEMENT_CACHE_SIZE: Final = 48
 """The size of a writer's statement cache in a host. A statement takes a few kilobytes, even in an idle database."""
-IDLE_SECONDS: Final = 2.0
+IDLE_CACHE_RELEASE_SECONDS: Final = 2.0
 """Idle time after which a hosted database releases its caches and read connections.
 
 The release can come up to twice this time after the last activity.
@@ -49,8 +49,8 @@ class IdleDetector:
 
     def __init__(self, seconds: float | None) -> None:
         self._idle_period_seconds, self._loop = seconds, asyncio.get_running_loop()
-        self._recently_active_callbacks: dict[Callable[[], None], None] = {}
-        self._inactive_callbacks: dict[Callable[[], None], None] = {}
+        self._callbacks_of_active_databases: dict[Callable[[], None], None] = {}
+        self._callbacks_of_inactive_databases: dict[Callable[[], None], None] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def record_activity(self, on_idle: Callable[[], None]) -> None:
@@ -60,8 +60,8 @@ class IdleDetector:
         """
         if self._idle_period_seconds is None:
             return
-        self._recently_active_callbacks[on_idle] = None
-        self._inactive_callbacks.pop(on_idle, None)
+        self._callbacks_of_active_databases[on_idle] = None
+        self._callbacks_of_inactive_databases.pop(on_idle, None)
         if self._timer is None:
             self._timer = self._loop.call_later(
                 self._idle_period_seconds, self._notify_idle, self._idle_period_seconds
@@ -69,26 +69,31 @@ class IdleDetector:
 
     def unregister(self, on_idle: Callable[[], None]) -> None:
         """Stop tracking a database, so that its `on_idle` callback is not called."""
-        self._recently_active_callbacks.pop(on_idle, None)
-        self._inactive_callbacks.pop(on_idle, None)
+        self._callbacks_of_active_databases.pop(on_idle, None)
+        self._callbacks_of_inactive_databases.pop(on_idle, None)
 
     def stop(self) -> None:
         """Forget all databases and cancel the timer."""
-        self._recently_active_callbacks.clear()
-        self._inactive_callbacks.clear()
+        self._callbacks_of_active_databases.clear()
+        self._callbacks_of_inactive_databases.clear()
         if self._timer is not None:
             self._timer.cancel()
 
     def _notify_idle(self, seconds: float) -> None:
-        for on_idle in [*islice(self._inactive_callbacks, _IDLE_CALLBACKS_PER_LOOP_ITERATION)]:
-            self._inactive_callbacks.pop(on_idle, None)
+        for on_idle in [*islice(self._callbacks_of_inactive_databases, _IDLE_CALLBACKS_PER_LOOP_ITERATION)]:
+            self._callbacks_of_inactive_databases.pop(on_idle, None)
             on_idle()
-        if self._inactive_callbacks:
+        if self._callbacks_of_inactive_databases:
             self._timer = self._loop.call_later(0, self._notify_idle, seconds)
             return
-        self._inactive_callbacks, self._recently_active_callbacks = self._recently_active_callbacks, {}
+        self._callbacks_of_inactive_databases, self._callbacks_of_active_databases = (
+            self._callbacks_of_active_databases,
+            {},
+        )
         self._timer = (
-            self._loop.call_later(seconds, self._notify_idle, seconds) if self._inactive_callbacks else None
+            self._loop.call_later(seconds, self._notify_idle, seconds)
+            if self._callbacks_of_inactive_databases
+            else None
         )
 
 
@@ -104,9 +109,9 @@ class SqlResources:
         memory_budget: The budgets for the SQLite heap and for results.
         admission_control: The limit on queries in flight.
         long_read_slots: One slot for each read that may run until its timeout.
-        isolated_reader_slots: One slot for each child process. Only the holder of a slot may take a free one.
-        isolated_readers: All the child processes for the queries of read-only tokens.
-        free_isolated_readers: The child processes that are not running a query.
+        subprocess_reader_slots: One slot for each child process. Only the holder of a slot may take a free one.
+        subprocess_readers: All the child processes for the queries of read-only tokens.
+        free_subprocess_readers: The child processes that are not running a query.
         idle_detector: Makes idle databases release their caches and read connections.
         statement_cache_size: The size of a write connection's statement cache.
         allows_sql_on_event_loop: Whether SQL may run on the event loop.
@@ -117,9 +122,9 @@ class SqlResources:
     memory_budget: MemoryBudget
     admission_control: AdmissionControl
     long_read_slots: FairSemaphore
-    isolated_reader_slots: FairSemaphore
-    isolated_readers: tuple[IsolatedReader, ...]
-    free_isolated_readers: list[IsolatedReader]
+    subprocess_reader_slots: FairSemaphore
+    subprocess_readers: tuple[SubprocessReader, ...]
+    free_subprocess_readers: list[SubprocessReader]
     idle_detector: IdleDetector
     statement_cache_size: int
     allows_sql_on_event_loop: bool
@@ -138,12 +143,12 @@ class SqlResources:
         """
         memory = MemoryBudget()
         readers = tuple(
-            IsolatedReader(config, keeps_file_open=True) for _ in range(limits.MAX_READER_PROCESSES)
+            SubprocessReader(config, keeps_file_open=True) for _ in range(limits.MAX_READER_PROCESSES)
         )
         return cls(
             thread_pool=ThreadPool(
                 name,
-                memory.check,
+                memory.stop_query_if_over_budget,
                 crash,
                 slow_jobs=0,  # one database has fewer connections than `MAX_CONCURRENT_FAST_JOBS`
                 blocked_seconds=limits.SLOW_QUERY_THRESHOLD_SECONDS,
@@ -152,9 +157,9 @@ class SqlResources:
             memory_budget=memory,
             admission_control=AdmissionControl(sys.maxsize),
             long_read_slots=FairSemaphore(limits.READ_CONNECTIONS, limits.READ_CONNECTIONS),
-            isolated_reader_slots=FairSemaphore(len(readers), len(readers)),
-            isolated_readers=readers,
-            free_isolated_readers=[*readers],
+            subprocess_reader_slots=FairSemaphore(len(readers), len(readers)),
+            subprocess_readers=readers,
+            free_subprocess_readers=[*readers],
             idle_detector=IdleDetector(None),
             statement_cache_size=STATEMENT_CACHE_SIZE,
             allows_sql_on_event_loop=True,
@@ -170,12 +175,12 @@ class SqlResources:
         memory = SharedMemoryBudget(config)
         # The next query may be another tenant's, so a child closes the file after each query.
         readers = tuple(
-            IsolatedReader(config, keeps_file_open=False) for _ in range(HOST_ISOLATED_READER_COUNT)
+            SubprocessReader(config, keeps_file_open=False) for _ in range(HOST_SUBPROCESS_READER_COUNT)
         )
         return cls(
             thread_pool=ThreadPool(
                 name,
-                memory.check,
+                memory.stop_query_if_over_budget,
                 crash,
                 slow_jobs=config.host_capacity + MAX_HOST_LONG_READS,
                 blocked_seconds=MAX_HOST_LOOP_BLOCK_SECONDS,
@@ -183,11 +188,11 @@ class SqlResources:
             ),
             memory_budget=memory,
             admission_control=AdmissionControl(MAX_HOST_QUERIES_IN_FLIGHT),
-            long_read_slots=FairSemaphore(MAX_HOST_LONG_READS, LONG_READ_FAIRNESS_THRESHOLD),
-            isolated_reader_slots=FairSemaphore(len(readers), limits.MAX_READER_PROCESSES),
-            isolated_readers=readers,
-            free_isolated_readers=[*readers],
-            idle_detector=IdleDetector(IDLE_SECONDS),
+            long_read_slots=FairSemaphore(MAX_HOST_LONG_READS, LONG_READS_UNTIL_ONE_PER_DATABASE),
+            subprocess_reader_slots=FairSemaphore(len(readers), limits.MAX_READER_PROCESSES),
+            subprocess_readers=readers,
+            free_subprocess_readers=[*readers],
+            idle_detector=IdleDetector(IDLE_CACHE_RELEASE_SECONDS),
             statement_cache_size=HOST_STATEMENT_CACHE_SIZE,
             # Other parameters can make fast SQL slow, and even a short write can wait for the disk. Other databases
             # would wait with it.
@@ -201,7 +206,7 @@ class SqlResources:
         Call this once the databases have stopped or are stuck.
         """
         self.idle_detector.stop()
-        for reader in self.isolated_readers:
+        for reader in self.subprocess_readers:
             reader.close()
         self.memory_budget.close()
         await self.thread_pool.stop()

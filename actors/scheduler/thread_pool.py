@@ -89,12 +89,12 @@ class ThreadPool:
         self._stopping_threads: list[threading.Thread] = []
         self._idle_threads: list[tuple[_ThreadInbox, float]] = []
         self._running_jobs: dict[ThreadJob[Any], tuple[ThreadPoolTenant, _ThreadInbox, float]] = {}
-        self._fast_jobs: set[ThreadJob[Any]] = set()
+        self._running_jobs_not_yet_slow: set[ThreadJob[Any]] = set()
         self._queued_jobs: dict[ThreadPoolTenant, deque[ThreadJob[Any]]] = {}
         self._job_check_timer: asyncio.TimerHandle | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
         self._loop_blocked_seconds = 0.0
-        self._is_stopped = self._is_check_interval_long = False
+        self._is_stopped = self._uses_stuck_job_check_interval = False
         self.may_block_loop = True
 
     def add_loop_blocked_time(self, seconds: float) -> None:
@@ -111,23 +111,25 @@ class ThreadPool:
         """
         tenant.unfinished_job_count += 1
         inbox = None if self._queued_jobs else self._take_free_thread()
-        job.must_wake_loop = inbox is None or not (wait and self.may_block_loop) or tenant.was_last_job_slow
+        job.must_wake_event_loop_when_done = (
+            inbox is None or not (wait and self.may_block_loop) or tenant.was_last_job_slow
+        )
         if inbox is None:
             self._queued_jobs.setdefault(tenant, deque()).append(job)
         else:
             started_at = self._dispatch_job(tenant, job, inbox)
-            if not job.must_wake_loop:
+            if not job.must_wake_event_loop_when_done:
                 has_ended = job.completion_lock.acquire(timeout=limits.WORKER_THREAD_BLOCKING_WAIT_SECONDS)
                 self.add_loop_blocked_time(boottime() - started_at)
                 if has_ended:
                     self._finish_job(job)
                     return
-                job.must_wake_loop = True
+                job.must_wake_event_loop_when_done = True
                 if job.completion_lock.acquire(
                     blocking=False
                 ):  # the thread may have read `is_detached` too early
                     self._loop.call_soon(self._finish_job, job)
-        if self._job_check_timer is None or self._is_check_interval_long:
+        if self._job_check_timer is None or self._uses_stuck_job_check_interval:
             self._set_job_check_timer(rarely=False)
 
     async def stop(self) -> None:
@@ -145,13 +147,13 @@ class ThreadPool:
         while (job := inbox.get()) is not None:
             job.run()
             job.completion_lock.release()
-            if job.must_wake_loop:
+            if job.must_wake_event_loop_when_done:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     self._loop.call_soon_threadsafe(self._finish_job, job)
             del job  # its result may be large, and the next job far off
 
     def _take_free_thread(self) -> _ThreadInbox | None:
-        if len(self._fast_jobs) >= MAX_CONCURRENT_FAST_JOBS:
+        if len(self._running_jobs_not_yet_slow) >= MAX_CONCURRENT_FAST_JOBS:
             return None
         if self._idle_threads:
             return self._idle_threads.pop()[0]
@@ -171,7 +173,7 @@ class ThreadPool:
         """Hand a job to a thread, and return its start time."""
         now = boottime()
         self._running_jobs[job] = tenant, inbox, now
-        self._fast_jobs.add(job)
+        self._running_jobs_not_yet_slow.add(job)
         inbox.put(job)
         return now
 
@@ -189,9 +191,11 @@ class ThreadPool:
         if running is None:
             return
         (tenant, inbox, started_at), now = running, boottime()
-        self._fast_jobs.discard(job)
+        self._running_jobs_not_yet_slow.discard(job)
         tenant.unfinished_job_count -= 1
-        tenant.was_last_job_slow = job.must_wake_loop and now - started_at > self._slow_job_threshold_seconds
+        tenant.was_last_job_slow = (
+            job.must_wake_event_loop_when_done and now - started_at > self._slow_job_threshold_seconds
+        )
         if self._is_stopped:
             self._stopping_threads.append(self._end_thread(inbox))
         else:
@@ -209,7 +213,7 @@ class ThreadPool:
         self._job_check_timer, slow_since = None, boottime() - limits.SLOW_QUERY_THRESHOLD_SECONDS
         for job, (tenant, _, started_at) in [*self._running_jobs.items()]:
             if started_at <= slow_since:
-                self._fast_jobs.discard(job)
+                self._running_jobs_not_yet_slow.discard(job)
             if job.periodic_check is not None and job in self._running_jobs:
                 try:
                     job.periodic_check()
@@ -227,7 +231,7 @@ class ThreadPool:
     def _set_job_check_timer(self, *, rarely: bool) -> None:
         if self._job_check_timer is not None:
             self._job_check_timer.cancel()
-        self._is_check_interval_long = rarely
+        self._uses_stuck_job_check_interval = rarely
         self._job_check_timer = self._loop.call_later(
             STUCK_JOB_CHECK_INTERVAL_SECONDS if rarely else JOB_CHECK_INTERVAL_SECONDS,
             self._check_running_jobs,

@@ -14,20 +14,21 @@ class IdleTimer:
 
     Attributes:
         queries_in_progress: The queries in progress with their arrival times, keyed by `id()`.
-        busy_checks: Callbacks that return whether an import, export or cursor is open, which keeps the actor busy.
+        is_busy_callbacks: Callbacks that return whether an import, export or cursor is open, which keeps the actor
+            busy.
     """
 
     def __init__(self, clock: Callable[[], float] = boottime) -> None:
         self._clock, self._last_active_at, self._operations_in_progress = clock, clock(), 0
         self.queries_in_progress: dict[int, tuple[Query, float]] = {}
-        self.busy_checks: list[Callable[[], bool]] = []
+        self.is_busy_callbacks: list[Callable[[], bool]] = []
 
     @property
     def idle_seconds(self) -> float:
         """The idle time, which is 0.0 while work is in progress."""
         return (
             0.0
-            if self._operations_in_progress or any(hold() for hold in self.busy_checks)
+            if self._operations_in_progress or any(hold() for hold in self.is_busy_callbacks)
             else self._clock() - self._last_active_at
         )
 
@@ -38,15 +39,15 @@ class IdleTimer:
     @contextlib.contextmanager
     def track_query(self, query: Query) -> Generator[None]:
         """Count the actor as busy with the query until the block exits."""
-        self.add_operations(1)
+        self.adjust_operations_in_progress(1)
         self.queries_in_progress[id(query)] = query, self._clock()
         try:
             yield
         finally:
             self.queries_in_progress.pop(id(query), None)  # A nested block may have removed it.
-            self.add_operations(-1)
+            self.adjust_operations_in_progress(-1)
 
-    def add_operations(self, count: int) -> None:
+    def adjust_operations_in_progress(self, count: int) -> None:
         """Add `count` to the number of operations in progress, and reset the idle time. `count` may be negative."""
         self._operations_in_progress += count
         self._last_active_at = self._clock()

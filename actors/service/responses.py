@@ -18,14 +18,14 @@ from raylite.policies.errors import Error, Invalid, PartlyApplied
 from raylite.policies.lru import SqlCache
 from raylite.policies.query import Answer, Failure, Query, error_to_failure
 from raylite.policies.read_counts import (
-    FIRST_LATENCY_BUCKET_EXPONENT,
+    FIRST_LATENCY_BUCKET_LOG2_SECONDS,
     OVERFLOW_STATEMENTS_KEY,
     InProcessReadCounts,
 )
 from raylite.policies.sql.fingerprints import without_literals
 from raylite.policies.status import StatementTotals, Work
 
-_LATENCY_BUCKET_EXPONENTS: Final = range(FIRST_LATENCY_BUCKET_EXPONENT, 7)
+_LATENCY_BUCKET_EXPONENTS: Final = range(FIRST_LATENCY_BUCKET_LOG2_SECONDS, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""
 MAX_TRACKED_STATEMENTS_WHEN_HOSTED: Final = 64
 """The number of SQL statements whose statistics a hosted database keeps.
@@ -43,18 +43,18 @@ class QueryResponder:
     """
 
     def __init__(self, actor: str, region: str, *, primary: bool) -> None:
-        self._actor, self._region, self._is_primary = actor, region, primary
+        self._actor_name, self._region, self._is_primary = actor, region, primary
         self.query_totals = Work()
         self._latency_histogram: Counter[int] = Counter()
         self.statement_totals: dict[str, StatementTotals] = {}
-        self._totals_by_sql: SqlCache[StatementTotals] = SqlCache(limits.SQL_CACHE_ENTRIES)
+        self._statement_totals_cache: SqlCache[StatementTotals] = SqlCache(limits.SQL_CACHE_ENTRIES)
         self._max_tracked_statements = limits.MAX_STATEMENTS_IN_STATS
         self._host_responder: QueryResponder | None = None
 
     def share_totals_with_host(self, host: QueryResponder) -> None:
         """Count all further queries in the host's totals too, and keep statistics of fewer statements."""
         self._host_responder, self._max_tracked_statements = host, MAX_TRACKED_STATEMENTS_WHEN_HOSTED
-        self._totals_by_sql = SqlCache(MAX_TRACKED_STATEMENTS_WHEN_HOSTED)
+        self._statement_totals_cache = SqlCache(MAX_TRACKED_STATEMENTS_WHEN_HOSTED)
 
     def build_response(
         self, query: Query, execution: QueryOutcome, mark: Bookmark, began: float, ran: float | None = None
@@ -65,13 +65,15 @@ class QueryResponder:
         """
         if query.trace:
             sql_ms = sum(one.meta.duration_ms for one in execution.results)
-            tracing.record_server_spans(query, self._actor, began, boottime() if ran is None else ran, sql_ms)
+            tracing.record_server_spans(
+                query, self._actor_name, began, boottime() if ran is None else ran, sql_ms
+            )
         work, host = self.query_totals, self._host_responder
         texts = chain(query.statements, cycle(query.statements[-1:]))  # A script has many results.
         for statement, result in zip(texts, execution.results, strict=False):
             meta, tally = (
                 result.meta,
-                self._totals_by_sql.get(statement.sql)
+                self._statement_totals_cache.get(statement.sql)
                 or self._find_or_create_statement_totals(statement.sql),
             )
             read, written = meta.rows_read or 0, meta.rows_written or 0
@@ -97,7 +99,7 @@ class QueryResponder:
         return Answer(
             execution.results,
             str(mark),
-            self._actor,
+            self._actor_name,
             self._region,
             self._is_primary,
             execution.wrote,
@@ -108,23 +110,25 @@ class QueryResponder:
         """Record reads that a client ran in its own process. Their latency is the time that SQLite took."""
         self.query_totals.queries += counts.queries
         self._latency_histogram.update(counts.slow_queries_by_bucket)
-        self._latency_histogram[FIRST_LATENCY_BUCKET_EXPONENT] += counts.queries - sum(
+        self._latency_histogram[FIRST_LATENCY_BUCKET_LOG2_SECONDS] += counts.queries - sum(
             counts.slow_queries_by_bucket.values()
         )
         for sql, reads in counts.totals_by_sql.items():
             self.query_totals.rows_read += reads.rows_read
             self.query_totals.seconds += reads.ms / 1000
             if sql != OVERFLOW_STATEMENTS_KEY:
-                tally = self._totals_by_sql.get(sql) or self._find_or_create_statement_totals(sql)
+                tally = self._statement_totals_cache.get(sql) or self._find_or_create_statement_totals(sql)
                 tally.runs += reads.runs
                 tally.ms += reads.ms
                 tally.slowest_ms = max(tally.slowest_ms, reads.slowest_ms)
                 tally.rows_read += reads.rows_read
                 tally.returned += reads.returned
 
-    def count_cursor_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
+    def record_rows_after_first_batch(
+        self, sql: str, returned: int, rows_read: int, duration_ms: float
+    ) -> None:
         """Add to a statement's statistics the rows and the time that its cursor used after the first batch of rows."""
-        tally = self._totals_by_sql.get(sql) or self._find_or_create_statement_totals(sql)
+        tally = self._statement_totals_cache.get(sql) or self._find_or_create_statement_totals(sql)
         tally.ms += duration_ms
         tally.slowest_ms = max(tally.slowest_ms, duration_ms)
         tally.returned += returned
@@ -150,10 +154,10 @@ class QueryResponder:
                 self._max_tracked_statements // 2, self.statement_totals.items(), lambda one: one[1].ms
             )
             self.statement_totals = dict(longest)
-            self._totals_by_sql.clear()
+            self._statement_totals_cache.clear()
         tally = self.statement_totals.setdefault(text, StatementTotals())
         if self._host_responder is None or len(sql) <= limits.MAX_SQL_CHARACTERS_IN_STATS:
-            self._totals_by_sql.put(sql, tally)
+            self._statement_totals_cache.put(sql, tally)
         return tally
 
     def build_failure_response(self, error: Error, mark: str = "") -> Failure:

@@ -303,11 +303,11 @@ class ActorService:
             distance=self.simulated_region_delay,
             write_batcher=self.write_batcher,
             connections=self._connection_context.connections,
-            find_guest=self._find_guest_local_actor,
+            find_guest=self._find_guest_connection_context,
             ports=parse_port_range(self.settings.config.actor_ports),
         )
 
-    def _find_guest_local_actor(self, actor: str) -> LocalActor | None:
+    def _find_guest_connection_context(self, actor: str) -> LocalActor | None:
         guest = self.find_guest(actor)
         return None if guest is None else guest._connection_context
 

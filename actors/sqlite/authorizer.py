@@ -15,7 +15,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite import d1_rules
-from raylite.actors.sqlite.pragmas import FOREIGN_KEYS
+from raylite.actors.sqlite.pragmas import FOREIGN_KEYS_PRAGMA
 from raylite.policies.errors import NotAllowed
 from raylite.policies.features import feed
 from raylite.policies.features.vector_guard import USE_VECTOR_API_ADVICE
@@ -27,16 +27,16 @@ class PragmaUse(enum.Enum):
     Attributes:
         READ_ONLY: It only reads, with or without an argument.
         WITHOUT_ARGUMENT: It is allowed only without an argument.
-        QUERY_SETTING: It sets a value, which lasts until the query ends.
+        PER_QUERY_SETTING: It sets a value, which lasts until the query ends.
         HEADER_FIELD: It reads or writes a field of the database header.
-        HIDDEN_WRITE: It changes the database, although SQLite reports it as read-only.
+        WRITE_REPORTED_AS_READ_ONLY: It changes the database, although SQLite reports it as read-only.
     """
 
     READ_ONLY = enum.auto()
     WITHOUT_ARGUMENT = enum.auto()
-    QUERY_SETTING = enum.auto()
+    PER_QUERY_SETTING = enum.auto()
     HEADER_FIELD = enum.auto()
-    HIDDEN_WRITE = enum.auto()
+    WRITE_REPORTED_AS_READ_ONLY = enum.auto()
 
 
 ALLOWED_PRAGMAS: Final[dict[str, PragmaUse]] = {
@@ -68,22 +68,22 @@ ALLOWED_PRAGMAS: Final[dict[str, PragmaUse]] = {
     "schema_version": PragmaUse.WITHOUT_ARGUMENT,
     "secure_delete": PragmaUse.WITHOUT_ARGUMENT,
     "trusted_schema": PragmaUse.WITHOUT_ARGUMENT,
-    "defer_foreign_keys": PragmaUse.QUERY_SETTING,
-    "foreign_keys": PragmaUse.QUERY_SETTING,
-    "ignore_check_constraints": PragmaUse.QUERY_SETTING,
-    "legacy_alter_table": PragmaUse.QUERY_SETTING,
-    "recursive_triggers": PragmaUse.QUERY_SETTING,
-    "reverse_unordered_selects": PragmaUse.QUERY_SETTING,
+    "defer_foreign_keys": PragmaUse.PER_QUERY_SETTING,
+    "foreign_keys": PragmaUse.PER_QUERY_SETTING,
+    "ignore_check_constraints": PragmaUse.PER_QUERY_SETTING,
+    "legacy_alter_table": PragmaUse.PER_QUERY_SETTING,
+    "recursive_triggers": PragmaUse.PER_QUERY_SETTING,
+    "reverse_unordered_selects": PragmaUse.PER_QUERY_SETTING,
     "application_id": PragmaUse.HEADER_FIELD,
     "user_version": PragmaUse.HEADER_FIELD,
-    "optimize": PragmaUse.HIDDEN_WRITE,
+    "optimize": PragmaUse.WRITE_REPORTED_AS_READ_ONLY,
 }
 """The allowed PRAGMAs. All others are rejected."""
 
 RESET_SETTINGS_STATEMENTS: Final[tuple[str, ...]] = tuple(
     f"PRAGMA {name}={'ON' if name == 'foreign_keys' else 'OFF'}"
     for name, use in ALLOWED_PRAGMAS.items()
-    if use is PragmaUse.QUERY_SETTING
+    if use is PragmaUse.PER_QUERY_SETTING
 )
 """The statements that restore the default of every connection setting that a client's PRAGMA may change."""
 
@@ -102,9 +102,9 @@ _ATTACH_REFUSED_ADVICE: Final = (
     "A query can access only its own database. Connect to each database separately."
 )
 _NO_FILE_ACCESS_ADVICE: Final = "SQL cannot load code or access files on the server."
-_EXPORT_ADVICE: Final = "To copy the database to a file, use `export()` in Python or `raylite export`."
-_D1_ADVICE: Final = "The HTTP API accepts only the SQL that Cloudflare D1 accepts."
-_FEED_TABLE_ADVICE: Final = (
+_USE_EXPORT_ADVICE: Final = "To copy the database to a file, use `export()` in Python or `raylite export`."
+_HTTP_SQL_REFUSED_ADVICE: Final = "The HTTP API accepts only the SQL that Cloudflare D1 accepts."
+_FEED_WRITE_REFUSED_ADVICE: Final = (
     "raylite maintains this table. To trim the change feed, use `set_change_retention()`."
 )
 _TEMP_OBJECT_ADVICE: Final = "Use an ordinary table or a WITH clause instead."
@@ -179,7 +179,7 @@ class Authorizer:
         allows_savepoints: Whether a client may use savepoints, as it may in an interactive transaction.
         allows_vacuum: Whether a VACUUM is running, which attaches a nameless file of its own.
         applies_d1_rules: Whether Cloudflare D1's restrictions apply in addition.
-        was_called: Whether SQLite has compiled anything since this flag was cleared.
+        was_called_since_reset: Whether SQLite has compiled anything since this flag was cleared.
         saw_pragma_setting, saw_schema_change, saw_writing_pragma: Whether that included a PRAGMA that changes a
             setting, a schema statement, or a PRAGMA that writes although SQLite reports it as read-only.
         foreign_keys_pragma_value: The value of the last `PRAGMA foreign_keys` that was compiled.
@@ -196,12 +196,14 @@ class Authorizer:
         "saw_pragma_setting",
         "saw_schema_change",
         "saw_writing_pragma",
-        "was_called",
+        "was_called_since_reset",
     )
 
     def __init__(self) -> None:
         self.is_bypassed = self.allows_vacuum = self.allows_savepoints = self.applies_d1_rules = False
-        self.was_called = self.saw_pragma_setting = self.saw_schema_change = self.saw_writing_pragma = False
+        self.was_called_since_reset = self.saw_pragma_setting = self.saw_schema_change = (
+            self.saw_writing_pragma
+        ) = False
         self.foreign_keys_pragma_value: str | None = None
         self.last_refusal_error: NotAllowed | None = None
 
@@ -211,7 +213,7 @@ class Authorizer:
         """Allow or deny an action. https://sqlite.org/c3ref/c_alter_table.html lists the arguments of each action."""
         if self.is_bypassed:
             return apsw.SQLITE_OK
-        self.was_called = True
+        self.was_called_since_reset = True
         if (
             first
             and first.lower().startswith(feed.FEED_TABLE_PREFIX)
@@ -222,7 +224,7 @@ class Authorizer:
         if action in _ALWAYS_ALLOWED_ACTIONS and not (first and first.lower() == _PRAGMA_OPTIMIZE_TABLE):
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_PRAGMA and (first or "").lower() == _CASE_SENSITIVE_LIKE_PRAGMA:
-            return self._check_like_pragma((second or "off").lower())
+            return self._check_case_sensitive_like((second or "off").lower())
         self.saw_schema_change = self.saw_schema_change or action in _SCHEMA_ACTIONS
         if self.applies_d1_rules and action == apsw.SQLITE_FUNCTION:
             # No refusal is recorded, because SQLite's own error names the function and its offset.
@@ -259,7 +261,7 @@ class Authorizer:
             return self._check_pragma(first.lower(), second, database)
         if action in {apsw.SQLITE_TRANSACTION, apsw.SQLITE_SAVEPOINT}:
             is_allowed = self.allows_vacuum or (self.allows_savepoints and action == apsw.SQLITE_SAVEPOINT)
-            return None if is_allowed else _transaction_refusal(action, first)
+            return None if is_allowed else _transaction_control_error(action, first)
         if action in {apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH}:
             return self._check_attach(action, first)
         return None
@@ -272,14 +274,14 @@ class Authorizer:
         if self.allows_vacuum:
             return None
         if action in _WRITE_ACTIONS:
-            return NotAllowed(f"writing to the table {table}", _FEED_TABLE_ADVICE)
+            return NotAllowed(f"writing to the table {table}", _FEED_WRITE_REFUSED_ADVICE)
         if action == apsw.SQLITE_READ and self.applies_d1_rules:
             return NotAllowed(
                 f"reading the table {table} over HTTP", "Use the change feed's endpoint instead."
             )
         return None
 
-    def _check_like_pragma(self, value: str) -> int:
+    def _check_case_sensitive_like(self, value: str) -> int:
         """Ignore `PRAGMA case_sensitive_like` if it switches the setting off, and reject it otherwise.
 
         Any value makes SQLite replace its built-in LIKE, and with the replacement it reads no index that selects
@@ -295,7 +297,7 @@ class Authorizer:
     def _check_attach(self, action: int, name: str) -> NotAllowed | None:
         if not self.allows_vacuum:
             return NotAllowed("ATTACH" if action == apsw.SQLITE_ATTACH else "DETACH", _ATTACH_REFUSED_ADVICE)
-        return NotAllowed("VACUUM INTO", _EXPORT_ADVICE) if name else None
+        return NotAllowed("VACUUM INTO", _USE_EXPORT_ADVICE) if name else None
 
     def _check_pragma(self, name: str, value: str | None, database: str | None) -> NotAllowed | None:
         use = ALLOWED_PRAGMAS.get(name)
@@ -306,28 +308,30 @@ class Authorizer:
         ):
             pragma = f"PRAGMA {name}" if value is None else f"PRAGMA {name}={value[:40]}"
             return NotAllowed(pragma, "See docs/guides/sql.md for the PRAGMAs that raylite supports.")
-        if name == FOREIGN_KEYS:
+        if name == FOREIGN_KEYS_PRAGMA:
             self.foreign_keys_pragma_value = value
         self.saw_pragma_setting = self.saw_pragma_setting or (
-            use is PragmaUse.QUERY_SETTING and value is not None
+            use is PragmaUse.PER_QUERY_SETTING and value is not None
         )
-        self.saw_writing_pragma = self.saw_writing_pragma or use is PragmaUse.HIDDEN_WRITE
+        self.saw_writing_pragma = self.saw_writing_pragma or use is PragmaUse.WRITE_REPORTED_AS_READ_ONLY
         return None
 
 
 def _check_d1_rules(action: int, first: str, second: str | None) -> NotAllowed | None:
     if action == apsw.SQLITE_PRAGMA and not d1_rules.allows_pragma(first.lower(), second):
         pragma = first if second is None else f"{first}={second[:40]}"
-        return NotAllowed(f"running PRAGMA {pragma} over HTTP", _D1_ADVICE)
+        return NotAllowed(f"running PRAGMA {pragma} over HTTP", _HTTP_SQL_REFUSED_ADVICE)
     if action == apsw.SQLITE_CREATE_VTABLE and not d1_rules.allows_virtual_table_module(second or ""):
-        return NotAllowed(f"creating a virtual table with module {second!r} over HTTP", _D1_ADVICE)
+        return NotAllowed(
+            f"creating a virtual table with module {second!r} over HTTP", _HTTP_SQL_REFUSED_ADVICE
+        )
     name = second if action == apsw.SQLITE_ALTER_TABLE else first
     if action in _SCHEMA_ACTIONS and not d1_rules.allows_object_name(name or ""):
-        return NotAllowed(f"using the reserved name {name!r} over HTTP", _D1_ADVICE)
+        return NotAllowed(f"using the reserved name {name!r} over HTTP", _HTTP_SQL_REFUSED_ADVICE)
     return None
 
 
-def _transaction_refusal(action: int, operation: str) -> NotAllowed:
+def _transaction_control_error(action: int, operation: str) -> NotAllowed:
     if action == apsw.SQLITE_TRANSACTION:
         return NotAllowed(operation, USE_TRANSACTION_ADVICE)
     return NotAllowed(

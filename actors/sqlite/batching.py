@@ -70,12 +70,12 @@ class ResultBatcher:
     ) -> Iterator[Row]:
         """Yield the rows of a read's first batch, then pass its remaining rows to the sink in further batches.
 
-        The engine installs this as `QueryTracer.first_batch_filter`.
+        The engine installs this as `QueryTracer.split_off_first_batch`.
         """
         counted = self._tracer.result_limits
         max_rows, max_bytes = counted.batch_limits(statement.batch_bytes)
         for row in rows:
-            if run.rows and (counted.rows >= max_rows or counted.bytes >= max_bytes):
+            if run.rows and (counted.rows >= max_rows or counted.used_bytes >= max_bytes):
                 break
             yield row
         else:
@@ -83,7 +83,7 @@ class ResultBatcher:
         later = chain((row,), rows)
         if self.sink is None:
             if self._tracer.has_time_budget:
-                self._tracer.over_budget_sql = run.compiled_statement.sql
+                self._tracer.sql_over_time_budget = run.compiled_statement.sql
                 raise Interrupted("the query")
             yield from later
             return
@@ -108,14 +108,16 @@ class ResultBatcher:
             raise
 
     def _start_cursor(self, sink: ResultBatchSink, statement: Statement, run: StatementRun) -> None:
-        if self._authorizer.was_called:  # SQLite compiled the statement again, so the schema may have changed
+        if (
+            self._authorizer.was_called_since_reset
+        ):  # SQLite compiled the statement again, so the schema may have changed
             run.compiled_statement = msgspec.structs.replace(
                 run.compiled_statement, columns=self._read_column_names(statement)
             )
         first = StatementRun(run.compiled_statement, run.started_at, 0)
         first.rows, first.duration_seconds = run.rows, boottime() - run.started_at
         seconds = sink.start(first.result(self._database_size.current_bytes()))
-        self._tracer.deadline.check_cursor_closed = sink.raise_if_closed
+        self._tracer.deadline.raise_if_cursor_closed = sink.raise_if_closed
         if seconds is not None:
             self._tracer.deadline.extend(seconds)
 
@@ -124,13 +126,13 @@ class ResultBatcher:
     ) -> None:
         counted, batch = self._tracer.result_limits, list[Row]()
         add_row = counted.add_row
-        counted.rows = counted.bytes = 0
+        counted.rows = counted.used_bytes = 0
         try:
             for row in rows:
-                if counted.rows >= max_rows or counted.bytes >= max_bytes:
+                if counted.rows >= max_rows or counted.used_bytes >= max_bytes:
                     self._tracer.deadline.check(boottime())
                     sink.add(batch, is_last=False)
-                    batch, counted.rows, counted.bytes = [], 0, 0
+                    batch, counted.rows, counted.used_bytes = [], 0, 0
                 batch.append(row)
                 add_row(row)
         except apsw.InterruptError:

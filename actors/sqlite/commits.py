@@ -16,22 +16,22 @@ class CommitNotifier:
     """Records each commit in SQLite's WAL hook, which must not do any work, and later passes it to `on_commit`.
 
     Attributes:
-        defers_delivery: Whether the running query's commit is held until `deliver_deferred_commit`. Such a query
+        defers_commit_callback: Whether the running query's commit is held until `deliver_deferred_commit`. Such a query
             commits at most once.
-        is_delivery_incomplete: True while `on_commit` runs, and permanently if it raised.
+        is_commit_callback_unfinished: True while `on_commit` runs, and permanently if it raised.
         on_wal_frame_count: Called with each commit's frame count before `on_commit`.
         started_commit_count: The number of commits that other connections may be able to see.
         finished_commit_count: How many of those were delivered or turned out to change nothing.
     """
 
     def __init__(self, on_commit: CommitCallback | None) -> None:
-        self.is_delivery_incomplete = False
+        self.is_commit_callback_unfinished = False
         self.started_commit_count = self.finished_commit_count = 0
         self.on_wal_frame_count: Callable[[int], None] = lambda frames: None
         self._on_commit = on_commit
         self._pending_commit_frame_count: int | None = None
         self._deferred_commit_frame_count: int | None = None
-        self.defers_delivery = False
+        self.defers_commit_callback = False
 
     @property
     def has_undelivered_commit(self) -> bool:
@@ -39,7 +39,7 @@ class CommitNotifier:
 
         No further query may run in that case. The value is valid only between queries.
         """
-        return self.is_delivery_incomplete or self._deferred_commit_frame_count is not None
+        return self.is_commit_callback_unfinished or self._deferred_commit_frame_count is not None
 
     def on_commit_start(self) -> bool:
         """Count a commit that is starting.
@@ -58,7 +58,7 @@ class CommitNotifier:
     def deliver_pending_commit(self) -> bool:
         """Pass the commit that the WAL hook reported to `on_commit`.
 
-        Return whether there was such a commit. If `defers_delivery` is set, the commit is kept for
+        Return whether there was such a commit. If `defers_commit_callback` is set, the commit is kept for
         `deliver_deferred_commit` instead.
         """
         frames, self._pending_commit_frame_count = self._pending_commit_frame_count, None
@@ -67,7 +67,7 @@ class CommitNotifier:
                 self.finished_commit_count = self.started_commit_count
             return False
         self.on_wal_frame_count(frames)
-        if self.defers_delivery:
+        if self.defers_commit_callback:
             self._deferred_commit_frame_count = frames
         else:
             self._deliver_commit(frames, ())
@@ -76,7 +76,7 @@ class CommitNotifier:
 
     def deliver_deferred_commit(self, done: Sequence[ExecutionResult]) -> None:
         """Call `on_commit` for a commit that was held back until its queries' results were known, if there is one."""
-        frames, self._deferred_commit_frame_count, self.defers_delivery = (
+        frames, self._deferred_commit_frame_count, self.defers_commit_callback = (
             self._deferred_commit_frame_count,
             None,
             False,
@@ -87,6 +87,6 @@ class CommitNotifier:
 
     def _deliver_commit(self, frames: int, done: Sequence[ExecutionResult]) -> None:
         if self._on_commit is not None:
-            self.is_delivery_incomplete = True
+            self.is_commit_callback_unfinished = True
             self._on_commit(frames, done)
-            self.is_delivery_incomplete = False
+            self.is_commit_callback_unfinished = False

@@ -26,7 +26,7 @@ class D1Limits:
 
     def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSql) -> None:
         self._connection, self._authorizer, self._internal_sql = connection, authorizer, internal
-        self._default_limits = {limit: connection.limit(limit) for limit in d1_rules.LIMITS}
+        self._default_limits = {limit: connection.limit(limit) for limit in d1_rules.D1_SQLITE_LIMITS}
         self.last_query_dialect = Dialect.RAYLITE
 
     def enforce(self, dialect: Dialect) -> AbstractContextManager[None]:
@@ -41,7 +41,7 @@ class D1Limits:
             self._connection.set_authorizer(self._authorizer)
         # Load the schema first: SQLite's limits also apply to it, and it may exceed D1's.
         self._internal_sql.reload_schema_if_changed()
-        self._apply_limits(d1_rules.LIMITS)
+        self._apply_limits(d1_rules.D1_SQLITE_LIMITS)
         self._authorizer.applies_d1_rules = True
         try:
             yield
@@ -54,7 +54,7 @@ class D1Limits:
 
         A schema change needs them suspended, because it reloads the schema.
         """
-        self._apply_limits(self._default_limits if is_suspended else d1_rules.LIMITS)
+        self._apply_limits(self._default_limits if is_suspended else d1_rules.D1_SQLITE_LIMITS)
 
     def _apply_limits(self, given: dict[int, int]) -> None:
         for limit, value in given.items():

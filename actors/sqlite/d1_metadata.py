@@ -6,7 +6,7 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.internal_sql import FREELIST_COUNT_SQL, PAGE_COUNT_SQL, InternalSql
 
 
-class D1Metadata:
+class D1MetadataTracker:
     """Computes the database size and the `changed_db` flag that Cloudflare D1's API reports for each statement.
 
     The size excludes free pages. The database counts as changed if rows, the size or the last rowid changed.

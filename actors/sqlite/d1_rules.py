@@ -14,7 +14,7 @@ import apsw
 
 from raylite.policies import limits
 
-LIMITS: Final[dict[int, int]] = {
+D1_SQLITE_LIMITS: Final[dict[int, int]] = {
     apsw.SQLITE_LIMIT_SQL_LENGTH: limits.D1_SQL_BYTES,
     apsw.SQLITE_LIMIT_VARIABLE_NUMBER: 100,
     apsw.SQLITE_LIMIT_COLUMN: 100,
@@ -26,23 +26,23 @@ LIMITS: Final[dict[int, int]] = {
 }
 """Cloudflare D1's value for each SQLITE_LIMIT_* constant. The lengths of SQL and of LIKE patterns are in bytes."""
 
-_NO_ARGUMENT: Final = re.compile(r"(?!)")
-_ANY_ARGUMENT: Final = re.compile(r".*", re.DOTALL)
+_NO_ARGUMENT_PATTERN: Final = re.compile(r"(?!)")
+_ANY_ARGUMENT_PATTERN: Final = re.compile(r".*", re.DOTALL)
 _BOOLEAN_ARGUMENT: Final = re.compile(r"0|1|on|off|yes|no|true|false", re.IGNORECASE)
 _NUMBER_ARGUMENT: Final = re.compile(r"-?\d+")
 
 _PRAGMAS_WITH_OPTIONAL_ARGUMENT: Final[dict[str, re.Pattern[str]]] = {
-    "data_version": _NO_ARGUMENT,
-    "page_size": _NO_ARGUMENT,
+    "data_version": _NO_ARGUMENT_PATTERN,
+    "page_size": _NO_ARGUMENT_PATTERN,
     "defer_foreign_keys": _BOOLEAN_ARGUMENT,
     "foreign_keys": _BOOLEAN_ARGUMENT,
     "ignore_check_constraints": _BOOLEAN_ARGUMENT,
     "legacy_alter_table": _BOOLEAN_ARGUMENT,
     "recursive_triggers": _BOOLEAN_ARGUMENT,
     "reverse_unordered_selects": _BOOLEAN_ARGUMENT,
-    "foreign_key_check": _ANY_ARGUMENT,
-    "quick_check": _ANY_ARGUMENT,
-    "table_list": _ANY_ARGUMENT,
+    "foreign_key_check": _ANY_ARGUMENT_PATTERN,
+    "quick_check": _ANY_ARGUMENT_PATTERN,
+    "table_list": _ANY_ARGUMENT_PATTERN,
     "optimize": _NUMBER_ARGUMENT,
 }
 """The PRAGMAs whose argument is optional, each with the pattern of the arguments that it accepts."""

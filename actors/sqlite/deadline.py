@@ -24,21 +24,21 @@ class QueryDeadline:
     Attributes:
         ends_at: The `boottime` at which the query times out. Infinite between queries.
         stop_error: Why the query was stopped, if it was.
-        check_job_aborted: Set during an import or table load. It is polled, and raises to abort that job.
-        check_cursor_closed: Set while a cursor is filled. It is polled, and raises once the cursor is closed.
-        wait_for_turn: Set if several databases share the process. The progress handler calls it, and it blocks while
-            the query is paused so that another query can use SQLite's heap.
+        raise_if_job_aborted: Set during an import or table load. It is polled, and raises to abort that job.
+        raise_if_cursor_closed: Set while a cursor is filled. It is polled, and raises once the cursor is closed.
+        pause_under_memory_pressure: Set if several databases share the process. The progress handler calls it, and it
+            blocks while the query is paused so that another query can use SQLite's heap.
     """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._started_at = 0.0
-        self._query_number = 0
+        self._query_cancellation_id = 0
         self.ends_at = math.inf
         self.stop_error: Error | None = None
-        self.check_job_aborted: Callable[[], None] | None = None
-        self.check_cursor_closed: Callable[[], None] | None = None
-        self.wait_for_turn: Callable[[], None] | None = None
+        self.raise_if_job_aborted: Callable[[], None] | None = None
+        self.raise_if_cursor_closed: Callable[[], None] | None = None
+        self.pause_under_memory_pressure: Callable[[], None] | None = None
 
     @property
     def is_running(self) -> bool:
@@ -47,13 +47,13 @@ class QueryDeadline:
 
     def start(self, now: float, seconds: float, number: int) -> None:
         """Start timing a query. `number` identifies it for cancellation."""
-        self.stop_error = self.check_job_aborted = None
-        self._started_at, self._query_number = now, number
+        self.stop_error = self.raise_if_job_aborted = None
+        self._started_at, self._query_cancellation_id = now, number
         self.ends_at = now + max(0.0, seconds)
 
     def clear(self) -> None:
         """Stop timing, because the query has ended."""
-        self.ends_at, self.check_job_aborted, self.check_cursor_closed = math.inf, None, None
+        self.ends_at, self.raise_if_job_aborted, self.raise_if_cursor_closed = math.inf, None, None
 
     def extend(self, seconds: float) -> None:
         """Let the query run until `seconds` after its start."""
@@ -63,7 +63,7 @@ class QueryDeadline:
         """Raise if the query has timed out, or was cancelled or interrupted. Called before each statement."""
         if self.stop_error is not None:
             raise self.stop_error
-        if self._query_number in cancelled_queries:
+        if self._query_cancellation_id in cancelled_queries:
             raise Cancelled("the query")
         if now > self.ends_at:
             raise self._timeout_error()
@@ -73,12 +73,12 @@ class QueryDeadline:
 
         SQLite's progress handler calls this.
         """
-        if self.wait_for_turn is not None:
-            self.wait_for_turn()
-        if self._query_number in cancelled_queries:
+        if self.pause_under_memory_pressure is not None:
+            self.pause_under_memory_pressure()
+        if self._query_cancellation_id in cancelled_queries:
             self.stop_error = Cancelled("the query")
             return True
-        if (check := self.check_job_aborted or self.check_cursor_closed) is not None:
+        if (check := self.raise_if_job_aborted or self.raise_if_cursor_closed) is not None:
             try:
                 check()
             except Error as error:
@@ -100,7 +100,7 @@ class QueryDeadline:
 
     def _timeout_error(self) -> Error:
         took, allowed = boottime() - self._started_at, max(0.0, self.ends_at - self._started_at)
-        advice = _QUERY_TIMEOUT_ADVICE if self.check_job_aborted is None else _IMPORT_TIMEOUT_ADVICE
+        advice = _QUERY_TIMEOUT_ADVICE if self.raise_if_job_aborted is None else _IMPORT_TIMEOUT_ADVICE
         return timeout_error(took, allowed, advice)
 
 

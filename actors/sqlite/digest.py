@@ -21,7 +21,7 @@ _WAL_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
 
 
-def digest(connection: Connection, internal: InternalSql, page_bytes: int) -> tuple[int, str]:
+def digest_database_pages(connection: Connection, internal: InternalSql, page_bytes: int) -> tuple[int, str]:
     """Return the page count and the BLAKE2b digest of all the database's pages. No transaction may be open."""
     for _ in range(_MAX_DIGEST_ATTEMPTS):
         internal.select_integer(PAGE_COUNT_SQL)

@@ -38,9 +38,9 @@ from raylite.actors.sqlite.connection import (
     overwrite_database,
 )
 from raylite.actors.sqlite.d1_limits import D1Limits
-from raylite.actors.sqlite.d1_metadata import D1Metadata
+from raylite.actors.sqlite.d1_metadata import D1MetadataTracker
 from raylite.actors.sqlite.deadline import QueryDeadline
-from raylite.actors.sqlite.digest import digest
+from raylite.actors.sqlite.digest import digest_database_pages
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
 from raylite.actors.sqlite.execution import ExecutionResult, GroupRolledBack
 from raylite.actors.sqlite.extension import EngineExtension
@@ -119,9 +119,10 @@ class Engine:
         is_on_event_loop: Whether the next query blocks an event loop.
         path: The database file.
         connection, authorizer, internal_sql, tracer: The parts that extensions and jobs work with.
-        untraced_cursor: Runs SQL that passes the authorizer, but not the tracer. It is replaced after an error.
-        extension_commands: Statements that an extension carries out in place of SQLite, by their SQL. Each function
-            checks the parameters, and returns the job to run.
+        cursor_without_exec_trace: Runs SQL that passes the authorizer, but not the tracer. It is replaced after an
+            error.
+        extension_handlers_by_sql: Statements that an extension carries out in place of SQLite, by their SQL. Each
+            function checks the parameters, and returns the job to run.
     """
 
     def __init__(
@@ -139,12 +140,12 @@ class Engine:
         statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
         """Open the connection. Callers use `open_writer` or one of the `*_reader` class methods."""
-        self.path, self._is_reader, self._never_forwards_errors = path, reader, errors_are_final
+        self.path, self._is_reader, self._never_retries_errors_on_primary = path, reader, errors_are_final
         self._is_primary_reader = on_primary
         self.running_query: Query | None = None
         self.in_transaction = self.is_on_event_loop = False
-        self.extension_commands: dict[str, Callable[[Statement], TransactionJob]] = {}
-        self._has_changed_pragmas = self._has_written = self._has_savepoint = (
+        self.extension_handlers_by_sql: dict[str, Callable[[Statement], TransactionJob]] = {}
+        self._has_changed_pragmas = self._transaction_has_written = self._has_savepoint = (
             self._wrote_before_subtransaction
         ) = False
         self._row_id_before_transaction = self._row_id_before_subtransaction = 0
@@ -159,7 +160,7 @@ class Engine:
             raise translate_error(error, path) from error
         try:
             self.internal_sql = InternalSql(self.connection, self.authorizer)
-            self._point_statements = PointStatementDetector(self.internal_sql)
+            self._point_statement_detector = PointStatementDetector(self.internal_sql)
             self.tracer = QueryTracer(
                 self.connection,
                 self.authorizer,
@@ -175,7 +176,7 @@ class Engine:
             if on_primary:
                 self.connection.create_scalar_function("total_changes", lambda: self._change_counters[2], 0)
             self._extensions = self.tracer.extensions = tuple(create(self) for create in extensions)
-            self._cursor, self.untraced_cursor = self._new_cursor(), self.connection.cursor()
+            self._cursor, self.cursor_without_exec_trace = self._new_cursor(), self.connection.cursor()
             self._configure_connection()
             for extension in self._extensions:
                 extension.on_open()
@@ -183,7 +184,7 @@ class Engine:
                 path, self.connection, self.authorizer, self.tracer, self._size
             )
             self._d1_limits = D1Limits(self.connection, self.authorizer, self.internal_sql)
-            self._d1_metadata = D1Metadata(self.connection, self.internal_sql)
+            self._d1_metadata = D1MetadataTracker(self.connection, self.internal_sql)
         except (apsw.Error, MemoryError) as error:
             self.connection.close(True)  # the error's traceback would keep the file open
             raise translate_error(error, path) from error
@@ -287,7 +288,7 @@ class Engine:
             )
         trace.is_on_event_loop, self._result_batcher.sink = self.is_on_event_loop, sink
         trace.start_query(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
-        self._commit_notifier.defers_delivery = query.mode is not Mode.SCRIPT
+        self._commit_notifier.defers_commit_callback = query.mode is not Mode.SCRIPT
         try:
             # This test saves three calls in a point read.
             if query.dialect is Dialect.RAYLITE is self._d1_limits.last_query_dialect:
@@ -296,7 +297,7 @@ class Engine:
                 with self._d1_limits.enforce(query.dialect):
                     self._run(query)
         except QUERY_ERRORS as caught:
-            if self._commit_notifier.is_delivery_incomplete:
+            if self._commit_notifier.is_commit_callback_unfinished:
                 raise
             problem = self._handle_failure(caught)
         trace.end_query()
@@ -306,13 +307,13 @@ class Engine:
         if trace.wrote and not self.in_transaction and not (problem and query.transaction):
             self.publish_change_counters()
         self._has_changed_pragmas = self._has_changed_pragmas or self.authorizer.saw_pragma_setting
-        self._has_written = self.in_transaction and (self._has_written or trace.wrote)
+        self._transaction_has_written = self.in_transaction and (self._transaction_has_written or trace.wrote)
         if self._has_changed_pragmas and not self.in_transaction:
             self.internal_sql.reset_pragmas()
             self._has_changed_pragmas = False
-        if trace.needs_writer or trace.over_budget_sql:
+        if trace.needs_writer or trace.sql_over_time_budget:
             self._commit_notifier.deliver_deferred_commit(())
-            return ExecutionResult([], trace.wrote, None, trace.needs_writer, trace.over_budget_sql)
+            return ExecutionResult([], trace.wrote, None, trace.needs_writer, trace.sql_over_time_budget)
         done, trace.finished_statements = (
             trace.finished_statements,
             [],
@@ -334,7 +335,7 @@ class Engine:
             raise GroupRolledBack(None)
         finished: list[tuple[list[StatementRun], bool]] = []
         committed, result_bytes, row_id = False, 0, self.tracer.last_row_id
-        self._commit_notifier.defers_delivery = True
+        self._commit_notifier.defers_commit_callback = True
         try:
             self._begin()
             for query in queries:
@@ -345,7 +346,7 @@ class Engine:
                     self._run_with_write_hooks(query)
                 if self.tracer.wrote and self.violates_foreign_key:
                     raise apsw.ConstraintError("a query in the group commit violates a deferred foreign key")
-                result_bytes += self.tracer.result_limits.bytes
+                result_bytes += self.tracer.result_limits.used_bytes
                 if result_bytes > limits.MAX_GROUP_COMMIT_RESULT_BYTES:
                     raise LimitExceeded(
                         "the total size of a group commit's results",
@@ -380,17 +381,17 @@ class Engine:
 
         See `PointStatementDetector`.
         """
-        return self._is_plain_single_statement(query) and self._point_statements.is_point_statement(
+        return self._is_plain_single_statement(query) and self._point_statement_detector.is_point_statement(
             query.statements[0]
         )
 
-    def record_query_plan(self, query: Query) -> None:
+    def record_successful_query(self, query: Query) -> None:
         """Record that the query ran successfully, so that repeated SQL is checked for touching a fixed number of rows.
 
         `is_point_query` reports the result of that check.
         """
         if self._is_plain_single_statement(query):
-            self._point_statements.record_successful_run(query.statements[0])
+            self._point_statement_detector.record_successful_run(query.statements[0])
 
     # Interactive transactions
 
@@ -403,7 +404,7 @@ class Engine:
                 self.internal_sql.execute_idempotent("ROLLBACK")
             if self._has_changed_pragmas:
                 self.internal_sql.reset_pragmas()
-            self._has_changed_pragmas = self._has_written = False
+            self._has_changed_pragmas = self._transaction_has_written = False
 
     def begin_subtransaction(self, query: Query) -> None:
         """Open a savepoint in the interactive transaction, to run `query` as a subtransaction.
@@ -413,7 +414,10 @@ class Engine:
         """
         self.running_query = query
         self._notify_transaction_start()
-        self._wrote_before_subtransaction, self._has_written = self._has_written, False
+        self._wrote_before_subtransaction, self._transaction_has_written = (
+            self._transaction_has_written,
+            False,
+        )
         self._row_id_before_subtransaction = self.tracer.last_row_id
         try:
             self.internal_sql.execute_idempotent(BEGIN_SUBTRANSACTION_SQL)
@@ -439,7 +443,9 @@ class Engine:
                 self._has_changed_pragmas = False
         except QUERY_ERRORS as caught:
             self._roll_back_and_raise(caught)
-        self._has_written = self._wrote_before_subtransaction or (keep and self._has_written)
+        self._transaction_has_written = self._wrote_before_subtransaction or (
+            keep and self._transaction_has_written
+        )
 
     @property
     def violates_foreign_key(self) -> bool:
@@ -547,7 +553,7 @@ class Engine:
             raise self.undelivered_commit_error()
         try:
             overwrite_database(self.connection, source, on_progress, self._commit_notifier.on_commit_start)
-            self._point_statements.is_schema_checked = False
+            self._point_statement_detector.is_schema_version_current = False
             for extension in self._extensions:
                 extension.on_open()
             # SQLite calls the WAL hook only after a statement succeeds.
@@ -577,7 +583,7 @@ class Engine:
         """
         if counters is not self._change_counters:
             self._change_counters = counters
-            self.tracer.writer_change_count = counters[1]
+            self.tracer.write_connection_change_count = counters[1]
             self.tracer.last_row_id = counters[0]
             self.connection.set_last_insert_rowid(counters[0])
             self._size.invalidate()
@@ -604,7 +610,9 @@ class Engine:
 
         It is infinite between queries, and while `on_commit` handles a commit, which can wait for the followers.
         """
-        return math.inf if self._commit_notifier.is_delivery_incomplete else self.tracer.deadline.ends_at
+        return (
+            math.inf if self._commit_notifier.is_commit_callback_unfinished else self.tracer.deadline.ends_at
+        )
 
     def time_out_query(self) -> None:
         """Make the running statement time out at SQLite's next step. Any thread may call this."""
@@ -674,7 +682,7 @@ class Engine:
     def compute_digest(self) -> tuple[int, str]:
         """Return the page count and a digest of all pages of one snapshot."""
         try:
-            return digest(self.connection, self.internal_sql, self._size.page_bytes)
+            return digest_database_pages(self.connection, self.internal_sql, self._size.page_bytes)
         except apsw.Error as error:
             raise translate_error(error, self.path) from error
 
@@ -703,7 +711,7 @@ class Engine:
         is_recorded = False
         for extension in self._extensions:
             extension.before_write()
-            is_recorded = is_recorded or extension.records_writes
+            is_recorded = is_recorded or extension.needs_write_hooks
         return is_recorded
 
     def _notify_transaction_start(self) -> None:
@@ -715,7 +723,7 @@ class Engine:
             extension.after_write()
 
     def _run_job(self, job: TransactionJob) -> None:
-        self._point_statements.is_schema_checked = False
+        self._point_statement_detector.is_schema_version_current = False
         self._prepare_extensions_for_write()
         self._notify_transaction_start()
         self._begin()
@@ -754,10 +762,10 @@ class Engine:
         """
         for extension in self._extensions:
             extension.after_rollback()
-        self._point_statements.is_schema_checked = False
-        for cursor in (self._cursor, self.untraced_cursor):
+        self._point_statement_detector.is_schema_version_current = False
+        for cursor in (self._cursor, self.cursor_without_exec_trace):
             cursor.close(True)
-        self._cursor, self.untraced_cursor = self._new_cursor(), self.connection.cursor()
+        self._cursor, self.cursor_without_exec_trace = self._new_cursor(), self.connection.cursor()
         is_there = self.connection.in_transaction
         if self.in_transaction and (self.tracer.query_mode is Mode.COMMIT or not is_there):
             self.roll_back()  # after some errors SQLite has already rolled back
@@ -772,7 +780,7 @@ class Engine:
 
     def _reset_after_rollback(self, row_id: int) -> None:
         """Restore `last_insert_rowid()` to `row_id` after a rollback, and mark the schema as possibly changed."""
-        self._point_statements.is_schema_checked = False
+        self._point_statement_detector.is_schema_version_current = False
         self.tracer.last_row_id = row_id
         self.connection.set_last_insert_rowid(row_id)
 
@@ -797,7 +805,7 @@ class Engine:
             self._run_batch(query)
         elif self._is_reader:
             self._run_statements(query)
-        elif query.statements[0].sql in self.extension_commands and query.dialect is Dialect.RAYLITE:
+        elif query.statements[0].sql in self.extension_handlers_by_sql and query.dialect is Dialect.RAYLITE:
             self._run_extension_command(query.statements[0])
         else:
             self._run_with_write_hooks(query)
@@ -815,7 +823,7 @@ class Engine:
             set_changed_database_flags(self.tracer.finished_statements)
 
     def _run_extension_command(self, statement: Statement) -> None:
-        job = self.extension_commands[statement.sql](statement)
+        job = self.extension_handlers_by_sql[statement.sql](statement)
         self.tracer.start_write()
         self._run_job(job)
         self.tracer.record_skipped_statement(statement.sql)
@@ -831,7 +839,7 @@ class Engine:
         if query.mode is Mode.ROLLBACK:
             self.roll_back()
         elif query.mode is Mode.COMMIT:
-            self.tracer.wrote = self._has_written
+            self.tracer.wrote = self._transaction_has_written
             self._commit()
             self.in_transaction = False
             self._commit_notifier.deliver_pending_commit()
@@ -867,7 +875,7 @@ class Engine:
         extension's `before_write` and `after_write` hooks.
         """
         for extension in self._extensions:
-            if extension.records_writes and self._prepare_extensions_for_write():
+            if extension.needs_write_hooks and self._prepare_extensions_for_write():
                 break
         else:
             self._run_statements(query)
@@ -890,13 +898,13 @@ class Engine:
             if statement.is_own:
                 self.tracer.result_limits.apply_default_limits()
             if statement.batch_bytes and query.mode is Mode.RUN:
-                self.tracer.first_batch_filter = partial(self._result_batcher.yield_first_batch, statement)
+                self.tracer.split_off_first_batch = partial(self._result_batcher.yield_first_batch, statement)
             try:
                 if statement.raw_text:
                     self._run_with_undecoded_text(statement)
                 elif statement.tables:
-                    self._run_and_append_table_rows(statement)
-                elif not self.tracer.run_cached_statement(self.untraced_cursor, statement):
+                    self._run_select_and_dump_tables(statement)
+                elif not self.tracer.run_cached_statement(self.cursor_without_exec_trace, statement):
                     self._run_uncached_statement(statement)
             except UnicodeDecodeError:
                 failed = self.tracer.current_statement
@@ -906,7 +914,7 @@ class Engine:
                 self.tracer.discard_current_statement()
                 self._run_with_custom_decoding(statement, decode_with_replacement)
 
-    def _run_and_append_table_rows(self, statement: Statement) -> None:
+    def _run_select_and_dump_tables(self, statement: Statement) -> None:
         """Run a SELECT, then append to its result every row of each table that `statement.tables` names.
 
         An empty row precedes the rows of each table.
@@ -916,7 +924,7 @@ class Engine:
             yield selected
             for table in statement.tables:
                 yield [()]
-                yield self.untraced_cursor.execute(
+                yield self.cursor_without_exec_trace.execute(
                     f"SELECT * FROM {quote_identifier(table)}", can_cache=False
                 )
 
@@ -929,7 +937,7 @@ class Engine:
         if can_be_subquery(statement.sql):
             self._run_with_custom_decoding(statement, decode_as_latin1)
             return
-        self.tracer.first_batch_filter = None
+        self.tracer.split_off_first_batch = None
         self._run_uncached_statement(statement)
         run = self.tracer.finished_statements[-1]
         run.rows = [*map(row_to_raw_text, run.rows)]
@@ -961,7 +969,7 @@ class Engine:
             )
             trace.collect_rows(
                 decode_tagged_rows(
-                    self.untraced_cursor.execute(sql, statement.params, can_cache=False), decode
+                    self.cursor_without_exec_trace.execute(sql, statement.params, can_cache=False), decode
                 )
             )
         trace.finish_statement()
@@ -972,12 +980,12 @@ class Engine:
         for number, row in enumerate(statement.rows):
             self.tracer.parameter_row_number = number + 1
             one = Statement(statement.sql, row)
-            if not self.tracer.run_cached_statement(self.untraced_cursor, one):
+            if not self.tracer.run_cached_statement(self.cursor_without_exec_trace, one):
                 self._run_uncached_statement(one)
             done[0].rows.clear()
             if number:
                 done[0].add_counters(done.pop())
-            elif self.tracer.run_remaining_parameter_rows(self.untraced_cursor, statement):
+            elif self.tracer.run_remaining_parameter_rows(self.cursor_without_exec_trace, statement):
                 return
 
     def _run_uncached_statement(self, statement: Statement) -> None:
@@ -990,7 +998,9 @@ class Engine:
 
     def _compile_and_run(self, statement: Statement) -> None:
         sql, params = statement.sql, statement.params
-        self._point_statements.is_schema_checked = False  # a schema change is never a cached statement
+        self._point_statement_detector.is_schema_version_current = (
+            False  # a schema change is never a cached statement
+        )
         self.tracer.set_sql(sql)
         compiled = is_cacheable(sql)
         if self._is_reader and not compiled:  # a PRAGMA, maybe
@@ -1013,7 +1023,7 @@ class Engine:
         value = self.authorizer.foreign_keys_pragma_value
         if value is None or is_pragma_value_on(value) == enforces_foreign_keys(self.connection):
             return
-        if not is_pragma_value_on(value) and (self._has_written or self.tracer.wrote):
+        if not is_pragma_value_on(value) and (self._transaction_has_written or self.tracer.wrote):
             raise NotAllowed(
                 "PRAGMA foreign_keys=OFF after a write in the same transaction",
                 "Foreign keys are still on. Run the PRAGMA before the first write.",
@@ -1025,7 +1035,7 @@ class Engine:
         if not (is_recorded or any(one.should_wrap_script_statements(script) for one in self._extensions)):
             self._run_sql(script)
             return
-        self._point_statements.is_schema_checked = False
+        self._point_statement_detector.is_schema_version_current = False
         self.tracer.set_sql(script)
         # SQLite would compile the next statement before the previous one is committed, and a PRAGMA acts at that time.
         for sql in _split_script(script):
@@ -1038,7 +1048,7 @@ class Engine:
 
     def _run_sql(self, sql: str) -> None:
         """Run any number of statements without parameters."""
-        self._point_statements.is_schema_checked = False
+        self._point_statement_detector.is_schema_version_current = False
         self.tracer.set_sql(sql)
         self._run_on_traced_cursor(sql)
 
@@ -1060,7 +1070,7 @@ class Engine:
         may_succeed_on_writer = isinstance(caught, apsw.Error) and isinstance(
             error, _ERRORS_FORWARDED_TO_PRIMARY
         )
-        if self._is_reader and not self._never_forwards_errors and may_succeed_on_writer:
+        if self._is_reader and not self._never_retries_errors_on_primary and may_succeed_on_writer:
             self.tracer.needs_writer = True
         elif self._is_primary_reader and isinstance(caught, apsw.ReadOnlyError):
             # A function or virtual table can write from within a statement that SQLite reports as read-only.
@@ -1124,7 +1134,7 @@ class Engine:
         connection.set_commit_hook(self._commit_notifier.on_commit_start)
         connection.set_wal_hook(self._commit_notifier.on_wal_commit)
         mode = self.internal_sql.execute_idempotent("PRAGMA journal_mode")
-        if mode != [("wal",)] and not self._never_forwards_errors:
+        if mode != [("wal",)] and not self._never_retries_errors_on_primary:
             connection.close(True)
             reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
             raise Corrupt("the database file", self.path, reason)

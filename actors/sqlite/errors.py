@@ -30,7 +30,7 @@ _READ_ERROR_CODES: Final = frozenset(
 )
 _DISK_ERRORS: Final = (apsw.FullError, apsw.IOError)
 _BUSY_ERRORS: Final = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.CantOpenError)
-_MEMORY_LIMIT_DESCRIPTION: Final = "the memory that the statement needs"
+_MEMORY_LIMIT_NAME_IN_ERRORS: Final = "the memory that the statement needs"
 
 QUERY_ERRORS: Final = (apsw.Error, Error, UnicodeDecodeError, MemoryError)
 """The exceptions that a query's SQL, its values or the disk can cause. Any other exception is a bug in raylite."""
@@ -94,9 +94,9 @@ def out_of_memory_error(limit_bytes: int) -> LimitExceeded:
     Clients do not retry it, because the statement needs as much memory on any other node.
     """
     advice = "Process fewer or smaller rows in each statement."
-    return LimitExceeded(_MEMORY_LIMIT_DESCRIPTION, limit_bytes, limit_bytes, "bytes or more", advice)
+    return LimitExceeded(_MEMORY_LIMIT_NAME_IN_ERRORS, limit_bytes, limit_bytes, "bytes or more", advice)
 
 
 def is_out_of_memory(error: Error | None) -> bool:
     """Return whether the error says that a statement ran out of memory."""
-    return isinstance(error, LimitExceeded) and error.what == _MEMORY_LIMIT_DESCRIPTION
+    return isinstance(error, LimitExceeded) and error.what == _MEMORY_LIMIT_NAME_IN_ERRORS

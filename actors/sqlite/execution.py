@@ -11,14 +11,15 @@ from raylite.policies.query import Query, Rows
 class ExecutionResult(msgspec.Struct, frozen=True):
     """The results or the error of one query.
 
-    If `needs_writer` or `over_budget_sql` is set, the other fields are meaningless.
+    If `needs_writer` or `sql_over_time_budget` is set, the other fields are meaningless.
 
     Attributes:
         results: One `Rows` for each statement that succeeded. Empty for a failed batch.
         wrote: Whether any statement was not read-only.
         error: The error that ended the query.
         needs_writer: Whether this reader cannot run the query, so that the writer must run all of it.
-        over_budget_sql: The SQL of a read that exceeded its time budget. The query must restart on another connection.
+        sql_over_time_budget: The SQL of a read that exceeded its time budget. The query must restart on another
+            connection.
         cursor_id: The id of the cursor that holds the later rows, if `results` has only the first batch.
     """
 
@@ -26,7 +27,7 @@ class ExecutionResult(msgspec.Struct, frozen=True):
     wrote: bool
     error: Error | None = None
     needs_writer: bool = False
-    over_budget_sql: str = ""
+    sql_over_time_budget: str = ""
     cursor_id: str = ""
 
 

@@ -16,18 +16,18 @@ class EngineExtension:
     run no SQL. Hooks are called in the order of the list that the engine was given.
 
     Attributes:
-        records_writes: Whether the extension may need `before_write` and `after_write` around each query. While that
+        needs_write_hooks: Whether the extension may need `before_write` and `after_write` around each query. While that
             is so, no write runs in autocommit mode, and a failed statement leaves nothing, even with OR FAIL.
             Otherwise a cached statement that runs by itself calls no hook.
     """
 
-    records_writes = False
+    needs_write_hooks = False
 
     def on_open(self) -> None:
         """Discard any cached state about the database, because it was just opened or replaced."""
 
     def before_write(self) -> None:
-        """Prepare for statements that may write, and set `records_writes` to whether this extension must see them."""
+        """Prepare for statements that may write, and set `needs_write_hooks` if this extension must see them."""
 
     def on_transaction_start(self) -> None:
         """Handle the start of a client's transaction. Several of them can share one SQLite transaction."""

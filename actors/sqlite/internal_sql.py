@@ -15,7 +15,7 @@ from raylite.actors.sqlite.authorizer import (
 )
 from raylite.policies.query import Value
 
-_MAX_ATTEMPTS: Final = 3
+_MAX_STATEMENT_ATTEMPTS: Final = 3
 _OUT_OF_MEMORY_RETRY_SECONDS: Final = 0.05
 _CACHE_KEY_SECRET: Final = secrets.token_hex(8)
 """A random token that keeps a user's SQL from matching an internal statement in the statement cache."""
@@ -45,7 +45,7 @@ _CACHEABLE_STATEMENTS: Final = frozenset(
 ) | {BEGIN_SUBTRANSACTION_SQL, RELEASE_SUBTRANSACTION_SQL}
 
 
-def make_cacheable(sql: str) -> str:
+def add_secret_cache_comment(sql: str) -> str:
     """Add a secret comment to raylite's own SQL, so that it is safe to keep in the statement cache.
 
     A cached statement skips the authorizer, so no user must be able to send the same text.
@@ -56,8 +56,8 @@ def make_cacheable(sql: str) -> str:
 class InternalSql:
     """Runs raylite's own statements on one connection, bypassing the authorizer. It raises APSW's errors.
 
-    Only SQL with the secret comment from `make_cacheable` is cached. SQLite does not authorize a cached statement
-    again, so a user could otherwise bypass the authorizer by sending the same text.
+    Only SQL with the secret comment from `add_secret_cache_comment` is cached. SQLite does not authorize a cached
+    statement again, so a user could otherwise bypass the authorizer by sending the same text.
     """
 
     def __init__(self, connection: Connection, authorizer: Authorizer) -> None:
@@ -72,7 +72,10 @@ class InternalSql:
             self._authorizer.is_bypassed = False
 
     def execute_with_params(self, sql: str, *params: Value) -> list[Row]:
-        """Run a statement with parameters and return its rows. It is cached if it comes from `make_cacheable`."""
+        """Run a statement with parameters and return its rows.
+
+        It is cached if it comes from `add_secret_cache_comment`.
+        """
         self._authorizer.is_bypassed = True
         try:
             return list(self._connection.execute(sql, params, can_cache=sql.endswith(_CACHE_KEY_SECRET)))
@@ -84,7 +87,7 @@ class InternalSql:
 
         It is also retried if another connection's statement has taken all of SQLite's heap for a moment.
         """
-        for _ in range(_MAX_ATTEMPTS):
+        for _ in range(_MAX_STATEMENT_ATTEMPTS):
             try:
                 return self.execute(sql)
             except apsw.InterruptError:

@@ -22,7 +22,7 @@ from raylite.policies.sql.validation import are_params_cacheable
 _UNBOUNDED_WORK_OPCODE_PATTERN: Final = re.compile(
     r"Next|Prev|Program|Func|Gosub|Yield|RowSet|Sorter|Ephemeral|Autoindex|^Count|^Clear|^V[A-Z]"
 )
-_MAX_SQL_CHARACTERS: Final = 1000
+_MAX_INSPECTED_SQL_CHARACTERS: Final = 1000
 
 
 class _PlanKind(enum.Enum):
@@ -37,14 +37,14 @@ class PointStatementDetector:
     Only the thread that is using the connection may call these methods.
 
     Attributes:
-        is_schema_checked: The engine clears this whenever it runs something that can change the schema.
+        is_schema_version_current: The engine clears this whenever it runs something that can change the schema.
     """
 
     def __init__(self, internal: InternalSql) -> None:
         self._internal_sql = internal
         self._plan_kinds_by_sql: SqlCache[_PlanKind] = SqlCache(limits.SQL_CACHE_ENTRIES)
         self._schema_version = -1
-        self.is_schema_checked = False
+        self.is_schema_version_current = False
 
     def is_point_statement(self, statement: Statement) -> bool:
         """Return whether the statement is known to touch only a fixed number of rows under the current schema."""
@@ -65,7 +65,7 @@ class PointStatementDetector:
         sql = statement.sql
         plan = self._plan_kinds_by_sql.get(sql)
         if plan is None:
-            if len(sql) <= _MAX_SQL_CHARACTERS and is_cacheable(sql):
+            if len(sql) <= _MAX_INSPECTED_SQL_CHARACTERS and is_cacheable(sql):
                 self._plan_kinds_by_sql.put(sql, _PlanKind.NOT_YET_INSPECTED)
         elif plan is _PlanKind.NOT_YET_INSPECTED:
             try:
@@ -84,10 +84,10 @@ class PointStatementDetector:
             )
 
     def _reset_if_schema_changed(self) -> bool:
-        if self.is_schema_checked:
+        if self.is_schema_version_current:
             return False
         version = self._internal_sql.select_integer(SCHEMA_VERSION_SQL)
-        self.is_schema_checked = True
+        self.is_schema_version_current = True
         if version == self._schema_version:
             return False
         self._plan_kinds_by_sql, self._schema_version = SqlCache(limits.SQL_CACHE_ENTRIES), version

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 import apsw
 
-FOREIGN_KEYS: Final = "foreign_keys"
-DEFER_FOREIGN_KEYS: Final = "defer_foreign_keys"
+FOREIGN_KEYS_PRAGMA: Final = "foreign_keys"
+DEFER_FOREIGN_KEYS_PRAGMA: Final = "defer_foreign_keys"
 
 
 class Pragma(NamedTuple):
@@ -51,7 +51,7 @@ def parse_pragma(sql: str) -> Pragma | None:
 
 def is_pragma_value_on(value: str) -> bool:
     """Return the boolean that SQLite reads from a PRAGMA's value. For example, `00`, `-1` and `nope` are off."""
-    return bool(_set_and_read_pragma(FOREIGN_KEYS, value))
+    return bool(_set_and_read_pragma(FOREIGN_KEYS_PRAGMA, value))
 
 
 def parse_busy_timeout_ms(value: str) -> int:

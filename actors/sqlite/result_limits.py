@@ -22,9 +22,9 @@ _MIN_ROW_BYTES: Final = 128
 """The minimum size that is charged for a row in a result batch. Python needs about this much memory for any row."""
 _STATEMENT_OVERHEAD_BYTES: Final = 256
 """The size charged for each statement of a script, in addition to its rows."""
-_COLUMN_NAME_ALLOWANCE_CHARACTERS: Final = 4096
+_UNCOUNTED_COLUMN_NAME_CHARACTERS: Final = 4096
 """Column names count toward the result size once their total length exceeds this."""
-_WIDE_RESULT_COLUMNS: Final = 32
+_WIDE_RESULT_COLUMN_THRESHOLD: Final = 32
 """The number of result columns above which the size limit of each value is lowered."""
 
 
@@ -35,21 +35,21 @@ class ResultLimits:
 
     Attributes:
         rows: The number of rows so far.
-        bytes: The size of the results so far.
+        used_bytes: The size of the results so far.
         has_many_columns: Whether the limit for each value is lowered.
     """
 
     def __init__(self, connection: Connection, deadline: QueryDeadline, config: Config) -> None:
         self._connection, self._deadline, self._config = connection, deadline, config
         self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
-        self.rows = self.bytes = self._column_name_bytes_per_row = 0
+        self.rows = self.used_bytes = self._column_name_bytes_per_row = 0
         self._is_d1 = self.has_many_columns = False
 
     def start(self) -> None:
         """Reset the counts for a new query."""
         if self.has_many_columns:  # the previous query failed before it returned rows
             self.restore_value_size_limit()
-        self.rows = self.bytes = self._column_name_bytes_per_row = 0
+        self.rows = self.used_bytes = self._column_name_bytes_per_row = 0
         self._max_rows, self._max_bytes, self._is_d1 = (
             self._config.result_rows,
             self._config.result_bytes,
@@ -59,7 +59,7 @@ class ResultLimits:
     @property
     def is_exceeded(self) -> bool:
         """Whether the results so far have too many rows or bytes."""
-        return self.rows > self._max_rows or self.bytes > self._max_bytes
+        return self.rows > self._max_rows or self.used_bytes > self._max_bytes
 
     def batch_limits(self, batch_bytes: int) -> tuple[int, int]:
         """Return the rows and bytes at which a batch is full. The batch's last row must still fit in a result."""
@@ -70,7 +70,7 @@ class ResultLimits:
         """Subtract these rows from the result's row and byte counts, because their statement will be run again."""
         for row in rows:
             self.rows -= 1
-            self.bytes -= row_bytes(row) + self._column_name_bytes_per_row
+            self.used_bytes -= row_bytes(row) + self._column_name_bytes_per_row
 
     def apply_default_limits(self) -> None:
         """Raise the current query's result limits to at least the defaults, because raylite itself sent the query."""
@@ -83,8 +83,8 @@ class ResultLimits:
 
     def add_script_statement(self) -> None:
         """Count a script's next statement before it runs. Raise `LimitExceeded` if the results are too large."""
-        self.bytes += _STATEMENT_OVERHEAD_BYTES
-        if self.bytes > self._max_bytes:
+        self.used_bytes += _STATEMENT_OVERHEAD_BYTES
+        if self.used_bytes > self._max_bytes:
             raise self._too_large_error()
 
     def add_columns(self, compiled: CompiledStatement) -> None:
@@ -96,29 +96,29 @@ class ResultLimits:
         count, names = len(compiled.columns), compiled.column_name_characters
         self._column_name_bytes_per_row = 0
         if (
-            count <= _WIDE_RESULT_COLUMNS
-            and names <= _COLUMN_NAME_ALLOWANCE_CHARACTERS
+            count <= _WIDE_RESULT_COLUMN_THRESHOLD
+            and names <= _UNCOUNTED_COLUMN_NAME_CHARACTERS
             and not self.has_many_columns
         ):
             return
-        self.has_many_columns = count > _WIDE_RESULT_COLUMNS
+        self.has_many_columns = count > _WIDE_RESULT_COLUMN_THRESHOLD
         if self._is_d1:  # D1's responses repeat the names in every row
             self._column_name_bytes_per_row = names
         most = (
-            max(1 << 20, _WIDE_RESULT_COLUMNS * limits.VALUE_BYTES // count)
+            max(1 << 20, _WIDE_RESULT_COLUMN_THRESHOLD * limits.VALUE_BYTES // count)
             if self.has_many_columns
             else limits.ROW_BYTES
         )
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, min(most, limits.ROW_BYTES))
-        self.bytes += names
-        if self.bytes > self._max_bytes:
+        self.used_bytes += names
+        if self.used_bytes > self._max_bytes:
             self._deadline.interrupt(self._too_large_error())
 
     def add_row(self, row: Row) -> None:
         """Count one row of the running statement."""
         self.rows += 1
-        self.bytes += row_bytes(row) + self._column_name_bytes_per_row
-        if self.bytes > self._max_bytes:
+        self.used_bytes += row_bytes(row) + self._column_name_bytes_per_row
+        if self.used_bytes > self._max_bytes:
             self._deadline.interrupt(self._too_large_error())
         elif self.rows > self._max_rows:
             self._deadline.interrupt(
@@ -131,7 +131,7 @@ class ResultLimits:
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, limits.ROW_BYTES)
 
     def _too_large_error(self) -> LimitExceeded:
-        return LimitExceeded("the result", self.bytes, self._max_bytes, "bytes", _RESULT_LIMIT_ADVICE)
+        return LimitExceeded("the result", self.used_bytes, self._max_bytes, "bytes", _RESULT_LIMIT_ADVICE)
 
 
 def row_bytes(row: Row) -> int:

@@ -23,7 +23,7 @@ from raylite.policies.status import DatabaseFileCheck
 
 _PAGES_PER_BACKUP_STEP: Final = 256
 _CLOSE_POLL_SECONDS: Final = 0.01
-_FORMAT_VERSIONS_OFFSET: Final = 18
+_HEADER_FORMAT_VERSIONS_OFFSET: Final = 18
 _ROLLBACK_JOURNAL_VERSIONS: Final = bytes((1, 1))
 """The header's write and read versions in a database that is not in WAL mode (https://sqlite.org/fileformat2.html)."""
 
@@ -80,7 +80,7 @@ class Snapshot:
         `Overloaded` if concurrent writes grow the WAL to its limit. After an error, `target` is unusable.
         """
         self._copy_pages_and_close(target, on_progress)
-        _write_at_offset(target, _FORMAT_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_VERSIONS)
+        _write_at_offset(target, _HEADER_FORMAT_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_VERSIONS)
 
     def clone(self, target: Path) -> None:
         """Copy the database to `target` byte for byte, and close the snapshot. This blocks.
@@ -113,7 +113,7 @@ class Snapshot:
         try:
             if not self.is_open:
                 raise closed
-            _copy(self._connection, target, check_progress)
+            _back_up_to_file(self._connection, target, check_progress)
         except apsw.Error as error:
             raise translate_error(error, str(target)) from error
         finally:
@@ -168,7 +168,7 @@ class OpenSnapshots:
                 snapshot.close()
 
 
-def _copy(source: apsw.Connection, target: Path, on_progress: Callable[[int], None]) -> None:
+def _back_up_to_file(source: apsw.Connection, target: Path, on_progress: Callable[[int], None]) -> None:
     connection = apsw.Connection(str(target))
     view = typed_connection(connection)
     try:

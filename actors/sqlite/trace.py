@@ -27,7 +27,7 @@ from raylite.actors.sqlite.authorizer import (
 from raylite.actors.sqlite.commits import CommitNotifier
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.actors.sqlite.d1_limits import D1Limits
-from raylite.actors.sqlite.d1_metadata import D1Metadata
+from raylite.actors.sqlite.d1_metadata import D1MetadataTracker
 from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.result_limits import ResultLimits
@@ -89,15 +89,15 @@ class QueryTracer:
 
     Attributes:
         finished_statements: The statements that have finished.
-        wrote, needs_writer, over_budget_sql: See `ExecutionResult`.
+        wrote, needs_writer, sql_over_time_budget: See `ExecutionResult`.
         session_counters: The session's `last_insert_rowid()` and `changes()`. See `Query`.
         parameter_row_number: The number of the current parameter row of a MANY query, or 0.
         last_row_id: The rowid of the last insert by any session.
-        writer_change_count: The value of `changes()` on a reader.
+        write_connection_change_count: The value of `changes()` on a reader.
         change_counter: Counts the clients' changes on the writer. An extension replaces it to hide its own writes.
         extensions: The engine's extensions.
         is_on_event_loop: Whether the next query blocks an event loop.
-        first_batch_filter: Selects the rows of a read that its result keeps. A write is never split into batches,
+        split_off_first_batch: Selects the rows of a read that its result keeps. A write is never split into batches,
             because the outcome that is stored for its retries must be complete.
         consumed_sql_characters: The length of the SQL text that belongs to statements that have started.
         statement_offset: The offset of the last statement that started.
@@ -116,32 +116,32 @@ class QueryTracer:
         statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
         self._connection, self._authorizer, self._commit_notifier = connection, authorizer, commits
-        self._is_reader, self._is_writer_remote = reader, is_remote
+        self._is_reader, self._is_writer_in_other_process = reader, is_remote
         self.extensions: Sequence[EngineExtension] = ()
         self.deadline = QueryDeadline(connection)
         self.result_limits = ResultLimits(connection, self.deadline, config)
         self._statement_cache = StatementCache(statements)
-        self.writer_change_count = 0
+        self.write_connection_change_count = 0
         self.change_counter: ChangeCounter = connection
         self._current_statement: StatementRun | None = None
         self._scanned_rows = 0
         self._time_budget_ends_at = math.inf
-        self.over_budget_sql = ""
+        self.sql_over_time_budget = ""
         self._sql, self._sql_length = "", 0
         self.query_mode, self._is_script, self._is_running_job = Mode.RUN, False, False
-        self._keeps_results = False
+        self._collects_job_results = False
         self.job_statement_count = self.job_rows_scanned = self.statement_offset = self.last_row_id = 0
         self.session_counters: tuple[int, int] | None = None
         self.finished_statements: list[StatementRun] = []
         self.wrote = self.needs_writer = False
-        self._write_refusal: Error | None = None
-        self._d1_metadata: D1Metadata | None = None
+        self._error_if_write_attempted: Error | None = None
+        self._d1_metadata: D1MetadataTracker | None = None
         self._d1_limits: D1Limits | None = None
         self._suspended_d1_limits: D1Limits | None = None
         self.consumed_sql_characters = self.parameter_row_number = 0
         self.set_profiling(True)
         self._progress_handler_steps, self.is_on_event_loop = 0, False
-        self.first_batch_filter: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
+        self.split_off_first_batch: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
 
     def start_query(
         self,
@@ -159,8 +159,8 @@ class QueryTracer:
             seconds: Its timeout.
             number: Its number, for cancellation.
             refusal: The error to raise instead of running a statement that is not read-only.
-            budget_seconds: The time after which a query that has only read stops with `over_budget_sql`. Scripts never
-                do.
+            budget_seconds: The time after which a query that has only read stops with `sql_over_time_budget`. Scripts
+                never do.
             recalls: The session's `last_insert_rowid()` and `changes()`. See `Query`.
         """
         if recalls is not None:
@@ -170,13 +170,13 @@ class QueryTracer:
         elif self.session_counters is not None:
             self._connection.set_last_insert_rowid(self.last_row_id)
         self.session_counters = recalls
-        self._d1_metadata = self._suspended_d1_limits = self.first_batch_filter = None
+        self._d1_metadata = self._suspended_d1_limits = self.split_off_first_batch = None
         self.result_limits.start()
         authorizer = self._authorizer
         authorizer.allows_vacuum = authorizer.allows_savepoints = False
         authorizer.saw_pragma_setting = authorizer.saw_schema_change = authorizer.saw_writing_pragma = False
         authorizer.last_refusal_error = None
-        self._write_refusal, self._current_statement, self.parameter_row_number = refusal, None, 0
+        self._error_if_write_attempted, self._current_statement, self.parameter_row_number = refusal, None, 0
         now = boottime()
         self.deadline.start(now, seconds, number)
         self._time_budget_ends_at = math.inf if mode is Mode.SCRIPT else now + budget_seconds
@@ -186,12 +186,12 @@ class QueryTracer:
         if steps != self._progress_handler_steps:
             self._progress_handler_steps = steps
             self._connection.set_progress_handler(self._on_progress, steps)
-        self.over_budget_sql = ""
+        self.sql_over_time_budget = ""
         self.query_mode, self._is_script, self._is_running_job = mode, mode is Mode.SCRIPT, False
         self.finished_statements = []
         self.wrote = self.needs_writer = False
 
-    def apply_d1_rules(self, metadata: D1Metadata, d1_limits: D1Limits) -> None:
+    def apply_d1_rules(self, metadata: D1MetadataTracker, d1_limits: D1Limits) -> None:
         """Apply Cloudflare D1's result limits to the current query, and collect D1's metadata for its statements."""
         self._d1_metadata, self._d1_limits = metadata, d1_limits
         self.result_limits.apply_d1_limits()
@@ -206,8 +206,8 @@ class QueryTracer:
         """
         self.start_query(Mode.SCRIPT, seconds)
         self._is_running_job, self.job_statement_count, self.job_rows_scanned = True, 0, 0
-        self._keeps_results = keeps_results
-        self.deadline.check_job_aborted = poll
+        self._collects_job_results = keeps_results
+        self.deadline.raise_if_job_aborted = poll
 
     def record_skipped_statement(self, sql: str) -> None:
         """Record a statement as successful that raylite handled itself, without running it in SQLite."""
@@ -221,7 +221,7 @@ class QueryTracer:
     def end_query(self) -> None:
         """End the query and clear its deadline."""
         self.deadline.clear()
-        self._sql, self._time_budget_ends_at, self.first_batch_filter = "", math.inf, None
+        self._sql, self._time_budget_ends_at, self.split_off_first_batch = "", math.inf, None
 
     def set_sql(self, sql: str) -> None:
         """Record the SQL text that SQLite runs next."""
@@ -253,7 +253,7 @@ class QueryTracer:
         if authorizer.saw_schema_change or VECTOR_OBJECT_PREFIX in sql.lower():
             self._inspect_compiled_statement(sql, cursor)
         columns = tuple([name for name, _ in cursor.get_description()])
-        if self._is_running_job and not (columns or self._keeps_results or is_vacuum(sql)):
+        if self._is_running_job and not (columns or self._collects_job_results or is_vacuum(sql)):
             self._current_statement = _PLACEHOLDER_STATEMENT_RUN
             return True
         readonly = (
@@ -276,11 +276,11 @@ class QueryTracer:
         )
         values = (
             cast("tuple[Value, ...]", bindings)
-            if self._is_writer_remote and isinstance(bindings, tuple)
+            if self._is_writer_in_other_process and isinstance(bindings, tuple)
             else ()
         )
         is_local = not _TIME_ZONE_MODIFIERS.isdisjoint(values) and _TIME_FUNCTION_PATTERN.search(sql)
-        if self._is_writer_remote and (is_local or _NEEDS_WRITER_PATTERN.search(sql)):
+        if self._is_writer_in_other_process and (is_local or _NEEDS_WRITER_PATTERN.search(sql)):
             self.needs_writer = True
             return False
         if not readonly:
@@ -291,7 +291,7 @@ class QueryTracer:
             if is_vacuum(sql):
                 self._allow_vacuum()
         elif now > self._time_budget_ends_at and not self.wrote:
-            self.over_budget_sql = sql
+            self.sql_over_time_budget = sql
             return False
         if self.consumed_sql_characters != self._sql_length and not self._is_script:
             self._check_single_statement()
@@ -299,29 +299,31 @@ class QueryTracer:
         if compiled.changes_schema and self._d1_metadata is not None and self._d1_limits is not None:
             self._suspended_d1_limits = self._d1_limits
             self._suspended_d1_limits.set_suspended(is_suspended=True)
-        authorizer.saw_schema_change = authorizer.saw_writing_pragma = authorizer.was_called = False
+        authorizer.saw_schema_change = authorizer.saw_writing_pragma = authorizer.was_called_since_reset = (
+            False
+        )
         self.result_limits.add_columns(compiled)
         return True
 
     def start_write(self) -> None:
         """Record that the query writes. Raise if it is not allowed to write."""
-        if self._write_refusal is not None:
+        if self._error_if_write_attempted is not None:
             # The error is shared between queries, so its traceback must not retain this one.
-            raise self._write_refusal.with_traceback(None)
+            raise self._error_if_write_attempted.with_traceback(None)
         self.wrote = True
 
     def collect_rows(self, cursor: Iterable[Row]) -> None:
         """Run the cursor to completion and collect its rows, within the result limits."""
         rows, add_row = iter(cursor), self.result_limits.add_row
         if (
-            self.first_batch_filter is not None
+            self.split_off_first_batch is not None
             and self._current_statement is not None
             and self._current_statement.compiled_statement.readonly
         ):
-            rows = self.first_batch_filter(rows, self._current_statement)
+            rows = self.split_off_first_batch(rows, self._current_statement)
         try:
             for row in rows:
-                if self._is_running_job and not self._keeps_results:
+                if self._is_running_job and not self._collects_job_results:
                     continue
                 assert self._current_statement is not None, "a row arrived outside a statement"
                 self._current_statement.rows.append(row)
@@ -346,7 +348,7 @@ class QueryTracer:
         if cached is None or not are_params_cacheable(statement.params):
             return False
         if (
-            self._is_writer_remote
+            self._is_writer_in_other_process
             and not _TIME_ZONE_MODIFIERS.isdisjoint(statement.params)
             and _TIME_FUNCTION_PATTERN.search(statement.sql)
         ):
@@ -356,16 +358,16 @@ class QueryTracer:
             self._suspended_d1_limits = None
         now = boottime()
         self.deadline.check(now)
-        if now > self._time_budget_ends_at if cached.readonly else self._write_refusal is not None:
+        if now > self._time_budget_ends_at if cached.readonly else self._error_if_write_attempted is not None:
             return False
         self.wrote = self.wrote or not cached.readonly
-        self._authorizer.was_called = False
+        self._authorizer.was_called_since_reset = False
         self._current_statement = StatementRun(cached, now, self._connection.total_changes())
         if cached.columns:
             self.result_limits.add_columns(cached)
         self.collect_rows(cursor.execute(statement.sql, statement.params))
         self.finish_statement()
-        if self._authorizer.was_called:  # SQLite recompiled it, so the cached facts may be stale
+        if self._authorizer.was_called_since_reset:  # SQLite recompiled it, so the cached facts may be stale
             del self._statement_cache[statement.sql]
             self.refresh_columns(statement)
         return True
@@ -416,7 +418,7 @@ class QueryTracer:
         SQLite reports columns only before or during a run, so the statement is prepared again and aborted.
         """
         current = self.finished_statements[-1]
-        if not (self._authorizer.was_called and current.compiled_statement.columns):
+        if not (self._authorizer.was_called_since_reset and current.compiled_statement.columns):
             return
 
         def read_columns(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
@@ -439,7 +441,7 @@ class QueryTracer:
                 current.compiled_statement.columns
                 or self.job_statement_count <= limits.FILE_RESULT_STATEMENTS
             )
-            if not (self._keeps_results and is_reported):
+            if not (self._collects_job_results and is_reported):
                 return
             if current.compiled_statement.columns:  # the number of the other reports is limited already
                 self.result_limits.add_script_statement()
@@ -479,7 +481,7 @@ class QueryTracer:
             or current is None
             or not _CHANGES_CALL_PATTERN.search(current.compiled_statement.sql)
         ):
-            return self.writer_change_count if self._is_reader else self.change_counter.changes()
+            return self.write_connection_change_count if self._is_reader else self.change_counter.changes()
         return self.session_counters[1]
 
     def discard_current_statement(self) -> None:
@@ -560,7 +562,7 @@ class QueryTracer:
         if self.deadline.should_stop(now):
             return True
         if now > self._time_budget_ends_at and self._current_statement is not None and not self.wrote:
-            self.over_budget_sql = self._current_statement.compiled_statement.sql
+            self.sql_over_time_budget = self._current_statement.compiled_statement.sql
             return True
         return False
 

@@ -28,7 +28,7 @@ def claim_cold_storage(directory: DataDirectory, record: SystemRecord, given: st
     """
     address = choose_cold_storage_address(directory, given)
     is_elsewhere = address != COLD_STORAGE_OFF and not Path(address).is_relative_to(directory.path)
-    if is_elsewhere and not given and directory.was_copied:
+    if is_elsewhere and not given and directory.was_copied_since_last_start:
         raise NotAllowed(
             f"starting a copied data directory with the original's cold storage ({address})",
             "Copy the cold storage too, and pass the new path or URL with --cold. Pass the original's cold storage "

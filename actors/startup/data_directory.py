@@ -65,7 +65,7 @@ class _FormatVersion(msgspec.Struct, frozen=True):
     version: int
 
 
-class _FollowerCounter(msgspec.Struct, frozen=True):
+class _NextFollowerNumberFile(msgspec.Struct, frozen=True):
     """The content of `followers.json`: the next unused follower number."""
 
     next: int
@@ -170,10 +170,10 @@ class DataDirectory:
             with translate_disk_full(self.path):
                 self._replace_file("system.json", msgspec.json.encode(record))
         if members is not None:
-            if self.registry_members() is None:
+            if self.read_first_registry_members() is None:
                 with suppress(FileExistsError):
-                    self.set_registry_members(members)
-            if self.registry_members() != members:
+                    self.store_first_registry_members(members)
+            if self.read_first_registry_members() != members:
                 raise Corrupt(
                     "the registry's list of followers",
                     str(self.path / "registry.json"),
@@ -181,13 +181,13 @@ class DataDirectory:
                     "Delete this file on the node that was offline when the start was repeated.",
                 )
         if next_follower > self._read_next_follower_number():
-            self._replace_file("followers.json", msgspec.json.encode(_FollowerCounter(next_follower)))
+            self._replace_file("followers.json", msgspec.json.encode(_NextFollowerNumberFile(next_follower)))
 
     def read_contents(self) -> DirectoryContents:
         """Return the directory's metadata and journals. Raises `Corrupt`."""
         return DirectoryContents(
             self._read_system_record(),
-            self.registry_members(),
+            self.read_first_registry_members(),
             self._read_next_follower_number(),
             self._list_journals(),
         )
@@ -220,11 +220,11 @@ class DataDirectory:
                 rebuilt = msgspec.structs.replace(rebuilt, piece_version=1)
         return msgspec.structs.replace(found, version=SYSTEM_RECORD_VERSION, rebuilt=rebuilt)
 
-    def registry_members(self) -> Members | None:
+    def read_first_registry_members(self) -> Members | None:
         """Return the followers that first replicated the catalogue's log, or None if they have not been chosen yet."""
         return self._read_json_file("registry.json", Members)
 
-    def set_registry_members(self, members: Members) -> None:
+    def store_first_registry_members(self, members: Members) -> None:
         """Store the followers that first replicate the catalogue's log. Raise `FileExistsError` if already stored."""
         self._create_file("registry.json", msgspec.json.encode(members))
 
@@ -270,7 +270,7 @@ class DataDirectory:
         return config
 
     @property
-    def was_copied(self) -> bool:
+    def was_copied_since_last_start(self) -> bool:
         """Whether the directory was copied since its last start. A move within its file system does not count."""
         home = self._read_json_file("home.json", int)
         if home is not None:
@@ -279,7 +279,7 @@ class DataDirectory:
         original = Path(self.read_cold_storage_address()).parent
         return original.is_absolute() and original != self.path and (original / "system.json").exists()
 
-    def move_system_aside(self, system_id: str) -> None:
+    def move_system_files_to_subfolder(self, system_id: str) -> None:
         """Move a system's files, except for cold storage, into a new subdirectory. Nothing is deleted.
 
         After an interruption, the next call moves the rest, because the files that name the system move last.
@@ -297,7 +297,7 @@ class DataDirectory:
                 self._fsync_directory()
 
     def _read_next_follower_number(self) -> int:
-        found = self._read_json_file("followers.json", _FollowerCounter)
+        found = self._read_json_file("followers.json", _NextFollowerNumberFile)
         return found.next if found else 0
 
     def _list_journals(self) -> tuple[JournalDirectory, ...]:

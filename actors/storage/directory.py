@@ -26,7 +26,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
 
 DATABASE_FILE_NAME: Final = "database"
-READER_POSITION_FILE: Final = "marks"
+REPLICA_POSITION_FILE_NAME: Final = "marks"
 """The file in which a replica publishes its log position to readers on its node (`actors/replica/in_process.py`)."""
 _SCRATCH_FOLDER_PREFIX: Final = "scratch-"
 _LOCK_FILE: Final = "lock"
@@ -35,7 +35,7 @@ _TEMPORARY_METADATA_FILE: Final = "record.new"
 _IDEMPOTENCY_KEYS_FILE: Final = "keys"
 _GENERATION_FOLDER_PREFIX: Final = "generation-"
 _SPOOL_FOLDER: Final = "transfers"
-_GENERATION_DIGITS: Final = 8
+_GENERATION_FOLDER_NUMBER_DIGITS: Final = 8
 _SUBSTITUTE_DIRECTORY_INFIX: Final = ".fresh-"
 _DIRECTORY_ID_BYTES: Final = 16
 _CHECKSUM_BYTES: Final = 16
@@ -51,18 +51,18 @@ class DatabaseFileMetadata(msgspec.Struct, frozen=True):
 
     Attributes:
         applied_position: The file contains every entry up to this one completely.
-        goal: If set, the file may also contain parts of later entries up to this one. It must not be read until all
-            entries up to the goal have been written to it again.
+        replay_target_position: If set, the file may also contain parts of later entries up to this one. It must not be
+            read until all entries up to the goal have been written to it again.
     """
 
     database_id: str
     boot_id: str
     applied_position: Bookmark
-    goal: Bookmark | None = None
+    replay_target_position: Bookmark | None = None
 
     def encode(self) -> bytes:
         """Encode the metadata as JSON with a checksum."""
-        goal = str(self.goal) if self.goal else ""
+        goal = str(self.replay_target_position) if self.replay_target_position else ""
         stored = _StoredFileMetadata(
             _METADATA_VERSION, self.database_id, self.boot_id, str(self.applied_position), goal
         )
@@ -255,13 +255,15 @@ class DatabaseDirectory:
         """Delete the database file's metadata, so that the directory's next owner does not reuse the file."""
         (self.path / _METADATA_FILE).unlink(missing_ok=True)
 
-    def is_invalidated(self) -> bool:
+    def is_database_file_invalidated(self) -> bool:
         """Return whether a database file was created here but has no metadata, as after its owner found it corrupt."""
         return not (self.path / _METADATA_FILE).exists() and bool(self.generation_folders())
 
     def generation_folders(self) -> list[Path]:
         """Return the numbered folders for the database file, oldest first. Each owner of the directory creates one."""
-        return sorted(self.path.glob(f"{_GENERATION_FOLDER_PREFIX}{'[0-9]' * _GENERATION_DIGITS}"))
+        return sorted(
+            self.path.glob(f"{_GENERATION_FOLDER_PREFIX}{'[0-9]' * _GENERATION_FOLDER_NUMBER_DIGITS}")
+        )
 
     def create_generation_folder(self) -> Path:
         """Create and return the next numbered folder for the database file. Raises `StorageFull` or OSError."""
@@ -276,7 +278,7 @@ class DatabaseDirectory:
 
     def generation_folder(self, number: int) -> Path:
         """Return the path of the folder that holds generation `number` of the database file. Numbers start at 1."""
-        return self.path / f"{_GENERATION_FOLDER_PREFIX}{number:0{_GENERATION_DIGITS}}"
+        return self.path / f"{_GENERATION_FOLDER_PREFIX}{number:0{_GENERATION_FOLDER_NUMBER_DIGITS}}"
 
     def _read_or_create_id(self) -> str:
         text = os.pread(self._lock_descriptor, 2 * _DIRECTORY_ID_BYTES, 0).decode("ascii", "replace")
@@ -339,7 +341,7 @@ def stop_in_process_readers(folder: Path) -> None:
 
     Readers hold a shared lock on the `marks` file. Raises `Corrupt` if one of them does not finish in time.
     """
-    marks = folder / READER_POSITION_FILE
+    marks = folder / REPLICA_POSITION_FILE_NAME
     if not marks.exists():
         return
     try:
@@ -354,7 +356,7 @@ def stop_in_process_readers(folder: Path) -> None:
     os.close(lock)
 
 
-def remove_generation(folder: Path) -> None:
+def remove_generation_folder(folder: Path) -> None:
     """Delete a folder with a database file.
 
     Its readers are stopped first, or they could mistake old data for current.
@@ -375,7 +377,7 @@ def remove_database_directories(folder: Path) -> None:
         _remove_empty_folder(folder)
 
 
-def remove_restored_files(cache: Path, database_id: str) -> None:
+def remove_cached_restore_files(cache: Path, database_id: str) -> None:
     """Remove a deleted database's files from a node's cache of point-in-time restores. This blocks."""
     for path in cache.glob(f"{database_id}.*"):
         path.unlink(missing_ok=True)
@@ -387,7 +389,7 @@ def _remove_directory(path: Path) -> None:
     try:
         for generation in directory.generation_folders():
             with contextlib.suppress(OSError):
-                remove_generation(generation)
+                remove_generation_folder(generation)
         shutil.rmtree(path, ignore_errors=True)
     finally:
         directory.unlock()

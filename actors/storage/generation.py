@@ -30,7 +30,7 @@ from raylite.actors.storage.directory import (
     DATABASE_FILE_NAME,
     DatabaseDirectory,
     DatabaseFileMetadata,
-    remove_generation,
+    remove_generation_folder,
     stop_in_process_readers,
 )
 from raylite.actors.storage.files import as_storage_full, write_all
@@ -38,7 +38,7 @@ from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 
-_PAGE_COUNT_OFFSET: Final = 28
+_SQLITE_HEADER_PAGE_COUNT_OFFSET: Final = 28
 
 
 class DatabaseFileGeneration:
@@ -47,8 +47,9 @@ class DatabaseFileGeneration:
     When that folder is created, no other process has the file open.
 
     Attributes:
-        reset_reason: Why the previous file was replaced by an empty one. Empty if it was reused, or if there was none.
-        is_new: Whether the file was created instead of taken over from the previous generation.
+        previous_file_discard_reason: Why the previous file was replaced by an empty one. Empty if it was reused, or if
+            there was none.
+        is_newly_created_file: Whether the file was created instead of taken over from the previous generation.
         idempotency_keys: The idempotency keys as of `applied_position`. The primary and its replay keep them in step
             with it.
     """
@@ -62,13 +63,13 @@ class DatabaseFileGeneration:
         *,
         is_new: bool = True,
     ) -> None:
-        self.directory, self.folder_path, self.file_metadata, self.reset_reason = (
+        self.directory, self.folder_path, self.file_metadata, self.previous_file_discard_reason = (
             directory,
             path,
             record,
             reset_reason,
         )
-        self.is_new = is_new
+        self.is_newly_created_file = is_new
         self.database_path = path / DATABASE_FILE_NAME
         self.idempotency_keys = directory.read_idempotency_keys(record.applied_position)
         self._is_invalidated = False
@@ -92,7 +93,7 @@ class DatabaseFileGeneration:
         os.replace(database, folder / DATABASE_FILE_NAME)
         _remove_other_generations(directory, folder)
         generation = cls(directory, folder, record, "", is_new=False)
-        if record.goal:
+        if record.replay_target_position:
             try:
                 generation._extend_to_size_in_header()
             except OSError as error:
@@ -121,7 +122,7 @@ class DatabaseFileGeneration:
         )
 
     @classmethod
-    def seed_directory(
+    def prepopulate_directory(
         cls, path: Path, database_id: str, applied: Bookmark, write: Callable[[Path], None]
     ) -> None:
         """Put a database file at log position `applied` into the directory `path`, for the next process that locks it.
@@ -136,7 +137,7 @@ class DatabaseFileGeneration:
             directory.unlock()
 
     @staticmethod
-    def remove_unused_seeded_directory(path: Path) -> None:
+    def remove_unused_prepopulated_dir(path: Path) -> None:
         """Delete a directory that was given a database file in advance, unless a process has used it or is using it."""
         if not path.is_dir():
             return
@@ -173,21 +174,29 @@ class DatabaseFileGeneration:
     @property
     def replay_target_position(self) -> Bookmark | None:
         """The position up to which the file may contain partly applied entries, or None."""
-        return self.file_metadata.goal
+        return self.file_metadata.replay_target_position
 
     def set_replay_target_position(self, goal: Bookmark) -> None:
         """Record that the committed entries up to `goal` are about to be written. Call this before writing them.
 
         Raises `Corrupt` if the file may already contain parts of later entries.
         """
-        if self.file_metadata.goal and self.file_metadata.goal.sequence > goal.sequence:
+        if (
+            self.file_metadata.replay_target_position
+            and self.file_metadata.replay_target_position.sequence > goal.sequence
+        ):
             raise Corrupt(
                 "a database copy",
-                f"partly updated to bookmark {self.file_metadata.goal}",
+                f"partly updated to bookmark {self.file_metadata.replay_target_position}",
                 f"the file may contain newer writes than the state to which it must be rebuilt ({goal})",
             )
-        if goal != self.file_metadata.goal and goal.digest != self.file_metadata.applied_position.digest:
-            self._replace_file_metadata(msgspec.structs.replace(self.file_metadata, goal=goal))
+        if (
+            goal != self.file_metadata.replay_target_position
+            and goal.digest != self.file_metadata.applied_position.digest
+        ):
+            self._replace_file_metadata(
+                msgspec.structs.replace(self.file_metadata, replay_target_position=goal)
+            )
 
     def set_applied_position(self, applied: Bookmark, keys: IdempotencyKeys | None = None) -> None:
         """Record that the file contains every entry up to `applied`. Later entries may be partly applied.
@@ -197,13 +206,15 @@ class DatabaseFileGeneration:
         if keys is not None:
             self.directory.write_idempotency_keys(applied, keys)
             self.idempotency_keys = keys
-        goal = self.file_metadata.goal
+        goal = self.file_metadata.replay_target_position
         if goal is not None and goal.sequence > applied.sequence:
             self._replace_file_metadata(msgspec.structs.replace(self.file_metadata, applied_position=applied))
             self._extend_to_size_in_header()
         elif goal or applied != self.file_metadata.applied_position:
             self._replace_file_metadata(
-                msgspec.structs.replace(self.file_metadata, applied_position=applied, goal=None)
+                msgspec.structs.replace(
+                    self.file_metadata, applied_position=applied, replay_target_position=None
+                )
             )
 
     def invalidate(self) -> None:
@@ -223,8 +234,8 @@ class DatabaseFileGeneration:
     def _extend_to_size_in_header(self) -> None:
         """Extend the file to the size in its header, or SQLite would reject it. Replay fills in the missing pages."""
         with self.database_path.open("r+b") as file:
-            head = file.read(_PAGE_COUNT_OFFSET + 4)
-            size = int.from_bytes(head[_PAGE_COUNT_OFFSET:]) * PAGE_SIZE
+            head = file.read(_SQLITE_HEADER_PAGE_COUNT_OFFSET + 4)
+            size = int.from_bytes(head[_SQLITE_HEADER_PAGE_COUNT_OFFSET:]) * PAGE_SIZE
             if os.fstat(file.fileno()).st_size < size:
                 file.truncate(size)
 
@@ -269,7 +280,7 @@ def _find_database_file(
 def _remove_other_generations(directory: DatabaseDirectory, kept: Path) -> None:
     for folder in directory.generation_folders():
         if folder != kept:
-            remove_generation(folder)
+            remove_generation_folder(folder)
 
 
 class DatabaseFileReplay:
@@ -285,16 +296,16 @@ class DatabaseFileReplay:
         self._generation = generation
         goal = generation.replay_target_position
         # A goal of an earlier epoch cannot come after `position` in any log.
-        self._ends_before_previous_target = bool(
+        self._ends_before_interrupted_replay = bool(
             goal and goal.sequence > position.sequence and goal.epoch >= position.epoch
         )
-        self._previous_target_position = None if self._ends_before_previous_target else goal
+        self._interrupted_replay_target = None if self._ends_before_interrupted_replay else goal
         self._idempotency_keys = generation.idempotency_keys.copy()
         self._is_at_entry_end = True
         self._fd = -1
 
     def __enter__(self) -> Self:
-        if not self._ends_before_previous_target:
+        if not self._ends_before_interrupted_replay:
             self._generation.set_replay_target_position(self.target_position)
         self._fd = os.open(self._generation.database_path, os.O_RDWR | os.O_CLOEXEC)
         return self
@@ -328,12 +339,12 @@ class DatabaseFileReplay:
         if (
             self.reached_position.digest != self.target_position.digest
             or not self._is_at_entry_end
-            or self._previous_target_position
+            or self._interrupted_replay_target
         ):
             raise Corrupt(
                 "the log that was being applied to a database copy",
                 f"last entry {self.reached_position}",
-                f"the log did not reach the target entry {self._previous_target_position or self.target_position}",
+                f"the log did not reach the target entry {self._interrupted_replay_target or self.target_position}",
             )
         self._generation.set_applied_position(self.target_position, self._idempotency_keys)
 
@@ -341,7 +352,7 @@ class DatabaseFileReplay:
         self.reached_position, self._is_at_entry_end = position, whole
         if (
             whole
-            and self._previous_target_position
-            and self._previous_target_position.digest == position.digest
+            and self._interrupted_replay_target
+            and self._interrupted_replay_target.digest == position.digest
         ):
-            self._previous_target_position = None
+            self._interrupted_replay_target = None

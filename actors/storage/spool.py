@@ -29,7 +29,7 @@ class Spool:
         if clear:
             shutil.rmtree(folder, ignore_errors=True)
 
-    def create(self, size: int) -> SpoolFile:
+    def create_file(self, size: int) -> SpoolFile:
         """Create an empty file that will hold `size` bytes. Raise `StorageFull` if they do not fit. This blocks."""
         with translate_file_errors(self.folder):
             self.folder.mkdir(exist_ok=True)

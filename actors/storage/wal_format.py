@@ -63,7 +63,7 @@ offset 28. The SQLite version at offset 96 is a constant, not that of the build.
 
 ByteOrder = Literal["little", "big"]
 Checksum = tuple[int, int]
-WordArray = npt.NDArray[np.uint32]
+Uint32Array = npt.NDArray[np.uint32]
 
 HEADER_BYTES: Final = 32
 FRAME_HEADER_BYTES: Final = 24
@@ -188,7 +188,7 @@ def _checksum_weights(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple
     return first[::-1], second[::-1], ((a, b), (c, d))
 
 
-def _frame_checksum_weights() -> tuple[tuple[WordArray, WordArray], tuple[Checksum, Checksum]]:
+def _frame_checksum_weights() -> tuple[tuple[Uint32Array, Uint32Array], tuple[Checksum, Checksum]]:
     """Return the word weights and the 2x2 matrix that compute a WAL frame's checksum with two dot products.
 
     The frame's salts and its checksum field have weight zero.

@@ -64,15 +64,15 @@ class MultiplexedChannel(asyncio.Transport):
     """
 
     __slots__ = (
-        "_backlog_offset",
         "_credit_owed_to_peer_bytes",
+        "_is_closed",
         "_is_closing",
-        "_is_ended",
         "_is_reading",
         "_is_writing_paused",
         "_multiplexer",
         "_send_backlog",
         "_send_credit_bytes",
+        "_sent_bytes_of_first_backlog_write",
         "_unread_bytes",
         "buffered_bytes",
         "channel_number",
@@ -88,14 +88,14 @@ class MultiplexedChannel(asyncio.Transport):
         self._send_backlog: deque[memoryview] | None = (
             None  # an empty deque is larger than the rest of a channel
         )
-        self._backlog_offset = 0
+        self._sent_bytes_of_first_backlog_write = 0
         self._send_credit_bytes, self._credit_owed_to_peer_bytes, self._unread_bytes = (
             FLOW_CONTROL_WINDOW_BYTES,
             0,
             0,
         )
         self._is_reading = True
-        self._is_writing_paused = self._is_closing = self._is_ended = False
+        self._is_writing_paused = self._is_closing = self._is_closed = False
 
     # Called by the connection
 
@@ -123,7 +123,7 @@ class MultiplexedChannel(asyncio.Transport):
 
     def get_write_buffer_size(self) -> int:
         """Return the number of bytes that have been written but not yet passed to the shared socket."""
-        return self.buffered_bytes - self._unread_bytes - self._backlog_offset
+        return self.buffered_bytes - self._unread_bytes - self._sent_bytes_of_first_backlog_write
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Do nothing, because every connection has the limit WRITE_BUFFER_BYTES."""
@@ -134,7 +134,7 @@ class MultiplexedChannel(asyncio.Transport):
 
     def resume_reading(self) -> None:
         """Resume granting flow control credit to the peer."""
-        if not self._is_ended:
+        if not self._is_closed:
             self._is_reading = True
             self._add_buffered_bytes(-self._unread_bytes)
             self._unread_bytes = 0
@@ -187,14 +187,15 @@ class MultiplexedChannel(asyncio.Transport):
             return 0
         first = self._send_backlog[0]
         data = first[
-            self._backlog_offset : self._backlog_offset + min(MAX_DATA_BYTES, self._send_credit_bytes)
+            self._sent_bytes_of_first_backlog_write : self._sent_bytes_of_first_backlog_write
+            + min(MAX_DATA_BYTES, self._send_credit_bytes)
         ]
         self._send_credit_bytes -= len(data)
-        self._backlog_offset += len(data)
+        self._sent_bytes_of_first_backlog_write += len(data)
         self._multiplexer.send_frame(DATA, self.channel_number, data)
-        if self._backlog_offset == len(first):
+        if self._sent_bytes_of_first_backlog_write == len(first):
             self._send_backlog.popleft()
-            self._backlog_offset = 0
+            self._sent_bytes_of_first_backlog_write = 0
             self._add_buffered_bytes(-len(first))
         if self._send_backlog:
             self._multiplexer.schedule_channel_send(self)
@@ -209,16 +210,16 @@ class MultiplexedChannel(asyncio.Transport):
 
     def reset(self, reason: str) -> None:
         """Close the channel at once and send CLOSE to the peer. `reason` is empty for an orderly close."""
-        if not self._is_ended:
+        if not self._is_closed:
             self._multiplexer.send_frame(CLOSE, self.channel_number, encode_close_reason(reason))
-            self.end_locally(reason)
+            self.close_without_notifying_peer(reason)
 
-    def end_locally(self, reason: str) -> None:
+    def close_without_notifying_peer(self, reason: str) -> None:
         """Close the channel without telling the peer. `connection_lost` follows in the next event loop iteration."""
-        if not self._is_ended:
-            self._is_ended = self._is_closing = True
+        if not self._is_closed:
+            self._is_closed = self._is_closing = True
             self._add_buffered_bytes(-self.buffered_bytes)
-            self._send_backlog, self._backlog_offset, self._unread_bytes = None, 0, 0
+            self._send_backlog, self._sent_bytes_of_first_backlog_write, self._unread_bytes = None, 0, 0
             self._multiplexer.remove_channel(self, reason)
 
     def _add_buffered_bytes(self, size: int) -> None:

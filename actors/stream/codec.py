@@ -36,10 +36,10 @@ AUTH_PROOF: Final = 18
 HANDSHAKE_REFUSAL: Final = 19
 
 FRAME_HEADER_STRUCT: Final = struct.Struct(">IBQ")
-_LENGTH_STRUCT: Final = struct.Struct(">I")
-_LENGTH_BYTES: Final = 4
-_BLANK_HEADER: Final = bytes(FRAME_HEADER_STRUCT.size)
-_MIN_FRAME_LENGTH: Final = FRAME_HEADER_STRUCT.size - _LENGTH_BYTES
+_FRAME_LENGTH_STRUCT: Final = struct.Struct(">I")
+_FRAME_LENGTH_FIELD_BYTES: Final = 4
+_FRAME_HEADER_PLACEHOLDER: Final = bytes(FRAME_HEADER_STRUCT.size)
+_MIN_FRAME_LENGTH: Final = FRAME_HEADER_STRUCT.size - _FRAME_LENGTH_FIELD_BYTES
 
 
 class ProtocolViolation(Exception):
@@ -81,19 +81,19 @@ class FrameParser:
         """Return the next complete frame, or None if more bytes are needed. Raises `ProtocolViolation`."""
         data, at = self._data, self._offset
         available = len(data) - at
-        if available < _LENGTH_BYTES:
+        if available < _FRAME_LENGTH_FIELD_BYTES:
             if not available:
                 self._data, self._offset = b"", 0
             return None
-        (length,) = _LENGTH_STRUCT.unpack_from(data, at)
+        (length,) = _FRAME_LENGTH_STRUCT.unpack_from(data, at)
         if not _MIN_FRAME_LENGTH <= length <= self.max_frame_bytes:
             raise ProtocolViolation(
                 f"invalid frame length: {length} bytes (allowed: {_MIN_FRAME_LENGTH} to {self.max_frame_bytes})"
             )
-        if available < _LENGTH_BYTES + length:
+        if available < _FRAME_LENGTH_FIELD_BYTES + length:
             return None
         _, kind, number = FRAME_HEADER_STRUCT.unpack_from(data, at)
-        self._offset = end = at + _LENGTH_BYTES + length
+        self._offset = end = at + _FRAME_LENGTH_FIELD_BYTES + length
         return Frame(kind, number, memoryview(data)[at + FRAME_HEADER_STRUCT.size : end])
 
 
@@ -113,7 +113,7 @@ def append_payload_frame(buffer: bytearray, kind: int, number: int, payload: Pay
     leaves the buffer unchanged.
     """
     start = len(buffer)
-    buffer += _BLANK_HEADER
+    buffer += _FRAME_HEADER_PLACEHOLDER
     try:
         if isinstance(payload, Query):
             check_value_types([one.params for one in payload.statements])

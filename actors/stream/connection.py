@@ -262,7 +262,7 @@ class Connection(asyncio.Protocol):
     after the connection has ended.
 
     Attributes:
-        unanswered_request_count: The number of the peer's requests whose replies have not been sent yet.
+        unanswered_incoming_count: The number of the peer's requests whose replies have not been sent yet.
         waits_for_peer_close: Whether `begin_shutdown` waits for the peer to close first. A socket that closes while
             requests still arrive is reset, and the peer may then lose the last replies and the GOAWAY.
     """
@@ -272,7 +272,7 @@ class Connection(asyncio.Protocol):
         on_crash: CrashCallback,
         *, write_batcher: WriteBatcher, delay: float = 0.0,
     ) -> None:  # fmt: skip
-        self.peer, self.unanswered_request_count, self.waits_for_peer_close = peer, 0, False
+        self.peer, self.unanswered_incoming_count, self.waits_for_peer_close = peer, 0, False
         loop = self._loop = asyncio.get_running_loop()
         self._transport, self._frame_parser, self._handler, self._on_crash = (
             transport,
@@ -284,7 +284,7 @@ class Connection(asyncio.Protocol):
             write_batcher,
             SendBuffer(loop, transport, write_batcher, delay),
         )
-        self._last_request_number = self._last_handled_request_number = 0
+        self._last_outgoing_request_number = self._last_handled_request_number = 0
         self._reply_receivers_by_request: dict[int, _ReplyCallbackOrFuture] = {}
         self._pong_futures: dict[int, asyncio.Future[None]] = {}
         self._replies_awaiting_buffer_space: deque[tuple[int, Payload | None, int]] = deque()
@@ -306,13 +306,13 @@ class Connection(asyncio.Protocol):
         if refusal is None:
             try:
                 self._send_buffer.queue_frame(
-                    REQUEST, self._last_request_number + 1, message, is_request=True
+                    REQUEST, self._last_outgoing_request_number + 1, message, is_request=True
                 )
             except Error as error:
                 refusal = error
             else:
-                self._last_request_number += 1
-                self._reply_receivers_by_request[self._last_request_number] = on_reply
+                self._last_outgoing_request_number += 1
+                self._reply_receivers_by_request[self._last_outgoing_request_number] = on_reply
                 return
         self._loop.call_soon(self._deliver_error, on_reply, refusal)
 
@@ -345,10 +345,10 @@ class Connection(asyncio.Protocol):
         if (refusal := self._error_preventing_send()) is not None:
             raise refusal
         waiting: asyncio.Future[None] = self._loop.create_future()
-        self._last_request_number += 1
-        self._pong_futures[self._last_request_number] = waiting
+        self._last_outgoing_request_number += 1
+        self._pong_futures[self._last_outgoing_request_number] = waiting
         begin = boottime()  # uvloop's own clock counts in milliseconds
-        self._send_buffer.queue_frame(PING, self._last_request_number, is_request=True)
+        self._send_buffer.queue_frame(PING, self._last_outgoing_request_number, is_request=True)
         self._send_buffer.flush()
         await self._wait_with_timeout(waiting, seconds)
         return boottime() - begin
@@ -438,12 +438,12 @@ class Connection(asyncio.Protocol):
             self._close_timeout_timer = self._loop.call_later(
                 limits.CONNECTION_CLOSE_TIMEOUT_SECONDS, self._transport.abort
             )
-        for task in self._other_handler_tasks():
+        for task in self._handler_tasks_except_current():
             task.cancel()
 
     async def wait_stopped(self) -> None:
         """Wait until the transport has closed and the handlers that `begin_shutdown` cancelled have ended."""
-        await asyncio.gather(*self._other_handler_tasks(), return_exceptions=True)
+        await asyncio.gather(*self._handler_tasks_except_current(), return_exceptions=True)
         await self._transport_closed_event.wait()
 
     # Called by the transport
@@ -496,7 +496,7 @@ class Connection(asyncio.Protocol):
                 elif kind == PONG:
                     self._deliver_reply(self._pong_futures.pop(number, None), None)
                 elif kind == PING:
-                    self.unanswered_request_count += 1
+                    self.unanswered_incoming_count += 1
                     self._send_or_hold_reply(number, None, PONG)
                 elif kind == GOAWAY:
                     self._send_buffer.last_sent_request_number = min(
@@ -506,7 +506,7 @@ class Connection(asyncio.Protocol):
                     break
                 else:
                     raise ProtocolViolation(f"unexpected frame kind {kind}")
-                if self.unanswered_request_count > limits.MAX_REQUESTS_PER_CONNECTION:
+                if self.unanswered_incoming_count > limits.MAX_REQUESTS_PER_CONNECTION:
                     self._is_reading = False
                     self._transport.pause_reading()
         except ProtocolViolation as violation:
@@ -516,7 +516,7 @@ class Connection(asyncio.Protocol):
         else:
             self._write_batcher.flush()
 
-    def _other_handler_tasks(self) -> list[asyncio.Future[Payload | None]]:
+    def _handler_tasks_except_current(self) -> list[asyncio.Future[Payload | None]]:
         return [task for task in self._handler_tasks if task is not asyncio.current_task()]
 
     def _error_preventing_send(self) -> Error | None:
@@ -568,14 +568,14 @@ class Connection(asyncio.Protocol):
 
     async def _wait_with_timeout(self, waiting: asyncio.Future[_T], seconds: float) -> _T:
         timeout_error = NoReply(self.peer.actor_name, f"no reply within {seconds:g} s")
-        timer = self._loop.call_later(seconds, _fail_if_pending, waiting, timeout_error)
+        timer = self._loop.call_later(seconds, _fail_future_if_pending, waiting, timeout_error)
         try:
             return await waiting
         finally:
             timer.cancel()
 
     def _handle_request(self, number: int, message: Payload) -> None:
-        self.unanswered_request_count += 1
+        self.unanswered_incoming_count += 1
         if not self._is_fenced:
             self._last_handled_request_number = number
         try:
@@ -633,8 +633,8 @@ class Connection(asyncio.Protocol):
         except (ValueError, TypeError, OverflowError) as error:
             self._abort_and_report_crash(error)
             return
-        self.unanswered_request_count -= 1
-        if not self._is_reading and self.unanswered_request_count == limits.MAX_REQUESTS_PER_CONNECTION // 2:
+        self.unanswered_incoming_count -= 1
+        if not self._is_reading and self.unanswered_incoming_count == limits.MAX_REQUESTS_PER_CONNECTION // 2:
             self._loop.call_soon(self._resume_reading)
 
     def _resume_reading(self) -> None:
@@ -670,6 +670,6 @@ def stopped_before_reply_error() -> NoReply:
     return NoReply("the actor stopped before it responded", "it had already started to run the request")
 
 
-def _fail_if_pending(waiting: asyncio.Future[_T], error: Error) -> None:
+def _fail_future_if_pending(waiting: asyncio.Future[_T], error: Error) -> None:
     if not waiting.done():
         waiting.set_exception(error)

@@ -278,14 +278,14 @@ class MultiplexedSocket(asyncio.Protocol):
         elif kind == wire.CREDIT:
             channel.add_send_credit(wire.decode_credit(payload))
         elif kind == wire.CLOSE:
-            channel.end_locally(wire.decode_close_reason(payload))
+            channel.close_without_notifying_peer(wire.decode_close_reason(payload))
         elif self._find_actor is not None:
             raise ProtocolViolation("only the listener accepts or refuses a channel")
         elif kind == wire.ACCEPT:
             self._resolve_channel_open_future(channel.channel_number, "")
         else:
             reason = wire.decode_close_reason(payload) or NO_SUCH_ACTOR_REASON
-            channel.end_locally(reason)
+            channel.close_without_notifying_peer(reason)
             channel.connection.abort_as_undelivered(reason)
 
     def _accept_channel(self, number: int, payload: memoryview, find: ActorLookup) -> None:
@@ -355,7 +355,7 @@ class MultiplexedSocket(asyncio.Protocol):
             if self._ping_or_close_timer is not None:
                 self._ping_or_close_timer.cancel()
             for channel in [*self._channels.values()]:
-                channel.end_locally(reason)
+                channel.close_without_notifying_peer(reason)
 
 
 def _too_many_channels_reason() -> str:

@@ -66,8 +66,8 @@ def report_crash(error: BaseException) -> None:
 class _ConnectionFactory:
     """Turns a socket that has completed its handshake into a `Connection` or a `MultiplexedSocket`."""
 
-    region: str
-    region_delay: RegionDelayFunction | None
+    local_region: str
+    simulated_region_delay: RegionDelayFunction | None
     write_batcher: WriteBatcher
 
     def create_connection(
@@ -114,7 +114,11 @@ class _ConnectionFactory:
         return shared_socket
 
     def _simulated_delay_seconds(self, peer: Peer) -> float:
-        return 0.0 if self.region_delay is None else self.region_delay(self.region, peer.region)
+        return (
+            0.0
+            if self.simulated_region_delay is None
+            else self.simulated_region_delay(self.local_region, peer.region)
+        )
 
 
 class Server:
@@ -125,8 +129,8 @@ class Server:
 
     def __init__(self, local_actor: LocalActor, factory: _ConnectionFactory, find_guest: ActorLookup) -> None:
         self._endpoint = Endpoint("", 0, local_actor.identity.actor_name, local_actor.identity.region)
-        self._port_error: Unreachable | None = None
-        self._port_wait_task: asyncio.Task[None] | None = None
+        self._no_free_port_error: Unreachable | None = None
+        self._wait_for_free_port_task: asyncio.Task[None] | None = None
         self.failed_handshake_count = 0
         self._local_actor, self._connection_factory, self._find_guest = (
             local_actor,
@@ -165,7 +169,7 @@ class Server:
         if ports is None:
             await server._listen(host, tls, host, port)
         elif not await server._try_listen_in_port_range(host, tls, ports):
-            server._port_wait_task = loop.create_task(server._wait_for_port(host, tls, ports))
+            server._wait_for_free_port_task = loop.create_task(server._wait_for_port(host, tls, ports))
         return server
 
     async def _listen(self, host: str, tls: TlsContexts | None, *address: Any, **options: Any) -> None:
@@ -179,13 +183,16 @@ class Server:
         unix_socket = machine.current_machine.listen_on_unix_socket(host, bound) if tls is None else None
         if unix_socket is not None:
             self._unix_listener = await loop.create_unix_server(accepted, sock=unix_socket)
-        self._endpoint, self._port_error = Endpoint(host, bound, identity.actor_name, identity.region), None
+        self._endpoint, self._no_free_port_error = (
+            Endpoint(host, bound, identity.actor_name, identity.region),
+            None,
+        )
 
     async def _try_listen_in_port_range(self, host: str, tls: TlsContexts | None, ports: range) -> bool:
         try:
             listener = listen(host, ports)
         except Unreachable as error:
-            self._port_error = error
+            self._no_free_port_error = error
             return False
         await self._listen(host, tls, sock=listener)
         return True
@@ -204,14 +211,14 @@ class Server:
     @property
     def endpoint(self) -> Endpoint:
         """Where the server listens. Raises `Unreachable` while it waits for a free port."""
-        if self._port_error is not None:
-            raise copy(self._port_error)
+        if self._no_free_port_error is not None:
+            raise copy(self._no_free_port_error)
         return self._endpoint
 
     @property
     def port_problems(self) -> tuple[str, ...]:
         """A status message that says why the server has no port to listen on. Empty while it listens."""
-        error = self._port_error
+        error = self._no_free_port_error
         return () if error is None else (f"{error.summary}. {error.advice}",)
 
     @property
@@ -231,9 +238,9 @@ class Server:
 
     async def stop(self) -> None:
         """Stop listening, close every connection, cancel the running handlers, and wait for them."""
-        if self._port_wait_task is not None:
-            self._port_wait_task.cancel()
-            await asyncio.wait([self._port_wait_task])
+        if self._wait_for_free_port_task is not None:
+            self._wait_for_free_port_task.cancel()
+            await asyncio.wait([self._wait_for_free_port_task])
         listeners = [one for one in (self._tcp_listener, self._unix_listener) if one is not None]
         for one in listeners:
             one.close()

@@ -66,7 +66,7 @@ class MultiplexedSocketPool:
         return (
             shared_socket
             if shared_socket is not None and shared_socket.is_open
-            else await self._start_or_join_dial(name)
+            else await self._get_or_start_dial_task(name)
         )
 
     async def socket_to_endpoint(self, endpoint: Endpoint) -> MultiplexedSocket:
@@ -79,7 +79,7 @@ class MultiplexedSocketPool:
         return (
             shared_socket
             if shared_socket is not None and shared_socket.is_open
-            else await self._start_or_join_dial(process)
+            else await self._get_or_start_dial_task(process)
         )
 
     async def stop(self) -> None:
@@ -94,7 +94,7 @@ class MultiplexedSocketPool:
         for shared_socket in shared_sockets:
             await shared_socket.wait_closed()
 
-    async def _start_or_join_dial(self, process: str | Endpoint) -> MultiplexedSocket:
+    async def _get_or_start_dial_task(self, process: str | Endpoint) -> MultiplexedSocket:
         if self._is_stopped:
             raise Unreachable(str(process), _SHUTTING_DOWN_REASON)
         dial = self._dial_tasks.get(process)

@@ -27,10 +27,10 @@ class Checkpointer:
     ) -> None:
         self.disk_full_error: StorageFull | None = None
         self._database_name, self._file, self._writer, self._read_pool = name, file, writer, reads
-        self._leader, self._spawn_task = leader, spawn
+        self._leader_state, self._spawn_task = leader, spawn
         self._is_running = False
 
-    def refusal(self) -> StorageFull | Overloaded | None:
+    def wal_limit_error(self) -> StorageFull | Overloaded | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
         size = self._file.wal_bytes
         if size < limits.WAL_PAUSE_BYTES:
@@ -49,10 +49,10 @@ class Checkpointer:
         if self._file.wal_bytes < limits.WAL_CHECKPOINT_BYTES or self._is_running:
             return
         if (
-            not self._leader.commit_index.uncommitted_chunk_count
+            not self._leader_state.commit_index.uncommitted_chunk_count
             and self._writer.state is not WriterState.CLOSED
         ):
-            self._is_running, committed = True, self._leader.commit_position
+            self._is_running, committed = True, self._leader_state.commit_position
             self._spawn_task(
                 self._await_checkpoint(
                     self._writer.run_maintenance(partial(self._file.checkpoint, committed)), committed
@@ -65,7 +65,7 @@ class Checkpointer:
         try:
             size = await checkpoint
             self.disk_full_error = None
-            if size >= limits.WAL_CHECKPOINT_BYTES and self._leader.commit_position == committed:
+            if size >= limits.WAL_CHECKPOINT_BYTES and self._leader_state.commit_position == committed:
                 pause = limits.RETRY_DELAY_SECONDS
         except StorageFull as error:
             self.disk_full_error, pause = error, limits.DISK_FULL_RETRY_SECONDS
@@ -73,7 +73,7 @@ class Checkpointer:
             if self._writer.state is WriterState.CLOSED:
                 return
             raise
-        if self.refusal() is None:
+        if self.wal_limit_error() is None:
             self._writer.resume_after_checkpoint()
         await asyncio.sleep(pause)
         self._is_running = False

@@ -16,7 +16,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from raylite.actors.core.entry_writer import EntryWriter, NewChunk
+from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.idempotency import encode_keyed_outcomes
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
@@ -28,7 +28,7 @@ from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_database_file
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, is_final_outcome
+from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, must_store_outcome
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -54,12 +54,12 @@ class JobResult(msgspec.Struct, frozen=True):
 
     Attributes:
         position: The newest log entry that the job may have seen.
-        wrote_entry: Whether the job, or an earlier attempt with the same idempotency key, created a log entry.
+        created_log_entry: Whether the job, or an earlier attempt with the same idempotency key, created a log entry.
     """
 
-    execution: ExecutionResult
+    execution_result: ExecutionResult
     position: Bookmark
-    wrote_entry: bool
+    created_log_entry: bool
 
 
 class PrimaryFile:
@@ -74,8 +74,8 @@ class PrimaryFile:
     def __init__(
         self,
         generation: DatabaseFileGeneration,
-        writer: EntryWriter,
-        deliver: Callable[[Sequence[NewChunk]], None],
+        writer: LogEntryWriter,
+        deliver: Callable[[Sequence[NewlyWrittenChunk]], None],
         config: Config = DEFAULT_CONFIG,
         *,
         extensions: ExtensionFactories,
@@ -83,26 +83,26 @@ class PrimaryFile:
     ) -> None:
         """Open the file. `deliver` gets every new log chunk in order, even if the write's client no longer waits."""
         self.database_path = generation.database_path
-        self._file_generation, self._entry_writer, self._deliver_chunks = generation, writer, deliver
-        self._keys = generation.idempotency_keys
+        self._file_generation, self._log_entry_writer, self._deliver_chunks = generation, writer, deliver
+        self._idempotency_keys = generation.idempotency_keys
         self._running_queries: Sequence[Query] = ()
-        self._outcomes_to_store: Sequence[ExecutionResult] = ()
-        self._snapshots = OpenSnapshots()
+        self._query_outcomes_to_store: Sequence[ExecutionResult] = ()
+        self._open_snapshots = OpenSnapshots()
         self.memory_budget = MemoryBudget()
         path = generation.database_path
         # Closing any descriptor of a file drops all locks that this process has on it, SQLite's too: this one stays
         # open for as long as SQLite's.
-        self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        self._database_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             self.engine = Engine.open_writer(
                 str(path), self._log_commit, config, extensions, statements=cached_statements
             )
         except Error:
-            os.close(self._descriptor)
+            os.close(self._database_fd)
             raise
         self._wal_reader = WalReader(Path(f"{path}-wal"))
 
-    def run(
+    def run_query(
         self, query: Query, seconds: float, refusal: Error | None = None, cursor: Cursor | None = None
     ) -> JobResult:
         """Run a query, and pass the log chunks of its commits to the `deliver` callback.
@@ -112,7 +112,10 @@ class PrimaryFile:
         A query whose idempotency key is known gets its stored outcome. If the key may have been forgotten, the query
         does not run, and fails with `KeyForgotten`.
         """
-        before, stored = self._entry_writer.last_chunk_position, self.find_stored_result(query)
+        before, stored = (
+            self._log_entry_writer.last_chunk_position,
+            self.find_result_by_idempotency_key(query),
+        )
         if stored is not None:
             return stored
         self._running_queries = (query,)
@@ -124,38 +127,47 @@ class PrimaryFile:
             )
         if (
             query.repeated
-            and is_final_outcome(execution)
-            and self._entry_writer.last_chunk_position == before
+            and must_store_outcome(execution)
+            and self._log_entry_writer.last_chunk_position == before
         ):
             # The retry changed nothing, but an earlier attempt may still be in flight, and must not run later.
-            self.store_outcome(query, execution)
+            self.log_query_outcome(query, execution)
         self._running_queries = ()
-        return self.build_result(execution, before)
+        return self.build_job_result(execution, before)
 
-    def resolve_key(self, query: Query) -> JobResult:
+    def resolve_in_doubt_write(self, query: Query) -> JobResult:
         """Return the stored result or error of the write with the query's idempotency key, without using SQLite.
 
         If the write has not run, it is recorded as abandoned, so that it never runs.
         """
-        before, stored = self._entry_writer.last_chunk_position, self.find_stored_result(query)
+        before, stored = (
+            self._log_entry_writer.last_chunk_position,
+            self.find_result_by_idempotency_key(query),
+        )
         if stored is not None:
             return stored
         abandoned = ExecutionResult(
             [], False, StatementError("the write was abandoned after its response was lost")
         )
-        self.store_outcome(query, abandoned)
-        return self.build_result(abandoned, before)
+        self.log_query_outcome(query, abandoned)
+        return self.build_job_result(abandoned, before)
 
-    def build_skipped_result(self, error: Error | None = None) -> JobResult:
+    def build_skipped_query_result(self, error: Error | None = None) -> JobResult:
         """Return the `JobResult` of a query that is not run. `error` says why."""
-        return self.build_result(ExecutionResult([], False, error), self._entry_writer.last_chunk_position)
+        return self.build_job_result(
+            ExecutionResult([], False, error), self._log_entry_writer.last_chunk_position
+        )
 
     def commit_group(self, queries: Sequence[Query], seconds: float) -> list[JobResult]:
         """Run queries in one transaction, which becomes one log entry. Raises as `Engine.execute_group_commit` does.
 
-        A query with a known or forgotten idempotency key gets its result as in `run`, and does not affect the others.
+        A query with a known or forgotten idempotency key gets its result as in `run_query`, and does not affect the
+        others.
         """
-        before, stored = self._entry_writer.last_chunk_position, list(map(self.find_stored_result, queries))
+        before, stored = (
+            self._log_entry_writer.last_chunk_position,
+            list(map(self.find_result_by_idempotency_key, queries)),
+        )
         self._running_queries = [query for query, one in zip(queries, stored, strict=True) if one is None]
         try:
             with self.memory_budget.track_usage(self.engine):
@@ -166,7 +178,7 @@ class PrimaryFile:
                 )
         finally:
             self._running_queries = ()
-        position = self._entry_writer.last_chunk_position
+        position = self._log_entry_writer.last_chunk_position
         new_results = iter([JobResult(one, position, one.wrote and position != before) for one in executions])
         return [one or next(new_results) for one in stored]
 
@@ -175,56 +187,58 @@ class PrimaryFile:
         return self.memory_budget.execute(self.engine, query, query.seconds, refusal)
 
     @contextlib.contextmanager
-    def storing_outcomes(
+    def store_outcomes_on_commit(
         self, queries: Sequence[Query], outcomes: Sequence[ExecutionResult]
     ) -> Generator[None]:
         """Return a context in which a commit also logs each query's result or error under its idempotency key."""
-        self._running_queries, self._outcomes_to_store = queries, outcomes
+        self._running_queries, self._query_outcomes_to_store = queries, outcomes
         try:
             yield
         finally:
-            self._running_queries = self._outcomes_to_store = ()
+            self._running_queries = self._query_outcomes_to_store = ()
 
-    def store_outcome(self, query: Query, outcome: ExecutionResult) -> None:
+    def log_query_outcome(self, query: Query, outcome: ExecutionResult) -> None:
         """Create a log entry with only the query's result or error, so that no other attempt at the query can run."""
-        with self.storing_outcomes((query,), (outcome,)):
-            self._deliver_chunks([self._entry_writer.create_empty_entry(self._encode_outcomes([outcome]))])
+        with self.store_outcomes_on_commit((query,), (outcome,)):
+            self._deliver_chunks(
+                [self._log_entry_writer.create_empty_entry(self._encode_query_outcomes([outcome]))]
+            )
 
-    def build_result(self, execution: ExecutionResult, before: Bookmark) -> JobResult:
+    def build_job_result(self, execution: ExecutionResult, before: Bookmark) -> JobResult:
         """Combine a query's result with the log position that must be committed before the client gets it.
 
         `before` was the newest log entry when the query began.
         """
-        position = self._entry_writer.last_chunk_position
+        position = self._log_entry_writer.last_chunk_position
         return JobResult(execution, position, position != before)
 
     @property
     def newest_entry_position(self) -> Bookmark:
         """The newest log entry, which may not be committed yet."""
-        return self._entry_writer.last_chunk_position
+        return self._log_entry_writer.last_chunk_position
 
     def run_with_engine(self, write: Callable[[Engine], ExecutionResult]) -> JobResult:
         """Call `write` with the write connection's `Engine`, within the memory budget, and return its result."""
-        before = self._entry_writer.last_chunk_position
+        before = self._log_entry_writer.last_chunk_position
         with self.memory_budget.track_usage(self.engine):
-            return self.build_result(write(self.engine), before)
+            return self.build_job_result(write(self.engine), before)
 
     def replace_content(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
         """Copy `source` over the database, as one log entry. Return the previous bookmark and the job's result."""
-        before = self._entry_writer.last_chunk_position
+        before = self._log_entry_writer.last_chunk_position
         self.engine.replace_database(source)
-        position = self._entry_writer.last_chunk_position
+        position = self._log_entry_writer.last_chunk_position
         return before, JobResult(ExecutionResult([], wrote=True), position, position != before)
 
     def snapshot(self) -> tuple[Snapshot, JobResult]:
         """Return a snapshot of the database, and a `JobResult` with the log position at which it was taken."""
-        first_page = self._wal_reader.first_page() or os.pread(self._descriptor, PAGE_SIZE, 0)
-        result = JobResult(ExecutionResult([], False), self._entry_writer.last_chunk_position, False)
-        return self._snapshots.add(
+        first_page = self._wal_reader.first_page() or os.pread(self._database_fd, PAGE_SIZE, 0)
+        result = JobResult(ExecutionResult([], False), self._log_entry_writer.last_chunk_position, False)
+        return self._open_snapshots.add(
             Snapshot(self.database_path, first_page, lambda: self._wal_reader.used_wal_bytes)
         ), result
 
-    def wait_for_read_position(self, deadline: float) -> Bookmark:
+    def wait_for_position_seen_by_reads(self, deadline: float) -> Bookmark:
         """Return a log position at or after the newest commit that any read connection has seen.
 
         Do not call this on the writer's thread.
@@ -241,7 +255,7 @@ class PrimaryFile:
                 )
             machine.current_machine.sleep(pause)
             pause = min(2 * pause, _MAX_COMMIT_POLL_SECONDS)
-        return self._entry_writer.last_entry_position
+        return self._log_entry_writer.last_entry_position
 
     @property
     def wal_bytes(self) -> int:
@@ -251,32 +265,32 @@ class PrimaryFile:
     @property
     def wal_limit_bytes(self) -> int:
         """The WAL size at which writes pause. It is larger while an open snapshot keeps the WAL from restarting."""
-        return limits.WAL_SNAPSHOT_BYTES if self._snapshots.has_open_snapshot else limits.WAL_PAUSE_BYTES
+        return limits.WAL_SNAPSHOT_BYTES if self._open_snapshots.has_open_snapshot else limits.WAL_PAUSE_BYTES
 
     @property
-    def lost_commit(self) -> bool:
+    def has_unlogged_commit(self) -> bool:
         """Whether SQLite committed a transaction that did not become a log entry. No write may follow it."""
         return self.engine.has_undelivered_commit
 
     def log_membership_change(self, members: Members) -> None:
         """Create and deliver a log entry that changes the membership."""
-        self._deliver_chunks([self._entry_writer.create_membership_entry(members)])
+        self._deliver_chunks([self._log_entry_writer.create_membership_entry(members)])
 
     def checkpoint(self, committed: Bookmark) -> int:
         """Copy the WAL into the database file if all of it is committed. Return the WAL's used size afterwards."""
-        if committed.digest != self._entry_writer.last_chunk_position.digest:
+        if committed.digest != self._log_entry_writer.last_chunk_position.digest:
             return self._wal_reader.used_wal_bytes
         self._file_generation.set_replay_target_position(committed)
         frames, copied = self.engine.checkpoint_passive()
         if frames != copied:
             return self._wal_reader.used_wal_bytes
-        self._file_generation.set_applied_position(committed, self._keys)
+        self._file_generation.set_applied_position(committed, self._idempotency_keys)
         self._wal_reader.on_checkpoint()
         return self._wal_reader.used_wal_bytes
 
     def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
         """Check the integrity of the whole database file in one read transaction."""
-        return check_database_file(self.engine, actor, region, self._entry_writer.last_chunk_position)
+        return check_database_file(self.engine, actor, region, self._log_entry_writer.last_chunk_position)
 
     def release_memory(self) -> None:
         """Free the caches and descriptors that an idle database does not need."""
@@ -285,33 +299,37 @@ class PrimaryFile:
 
     def close(self) -> None:
         """Close the file and its snapshots, without a checkpoint."""
-        self._snapshots.close()
+        self._open_snapshots.close()
         self._wal_reader.close()
         self.engine.close()
-        pages, self._descriptor = self._descriptor, -1
+        pages, self._database_fd = self._database_fd, -1
         if pages >= 0:
             os.close(pages)
 
-    def find_stored_result(self, query: Query) -> JobResult | None:
+    def find_result_by_idempotency_key(self, query: Query) -> JobResult | None:
         """Return the stored result for the query's idempotency key, or None if the query must run.
 
         If the key may have been forgotten, the result has the error `KeyForgotten`.
         """
         if not query.key:
             return None
-        tail, stored, sequence = self._entry_writer.last_chunk_position, self._keys.find_outcome(query.key), 0
+        tail, stored, sequence = (
+            self._log_entry_writer.last_chunk_position,
+            self._idempotency_keys.find_outcome(query.key),
+            0,
+        )
         if stored is not None:
             return JobResult(decode_outcome(stored), tail, True)
         with contextlib.suppress(BookmarkError):
             since = Bookmark.parse(query.since)
             sequence = since.sequence if since.history == tail.history else 0
-        if self._keys.may_have_evicted_since(sequence):
-            return self.build_result(
+        if self._idempotency_keys.may_have_evicted_keys_since(sequence):
+            return self.build_job_result(
                 ExecutionResult([], False, KeyForgotten(f"the database with id {query.database}")), tail
             )
         return None
 
-    def _encode_outcomes(self, executions: Sequence[ExecutionResult]) -> bytes:
+    def _encode_query_outcomes(self, executions: Sequence[ExecutionResult]) -> bytes:
         """Remember the running queries' results under their idempotency keys, and encode them for the next log entry.
 
         The entries of a script store no results.
@@ -321,15 +339,18 @@ class PrimaryFile:
             for query, execution in zip(self._running_queries, executions, strict=bool(executions))
             if query.key and (execution.wrote or query.repeated)
         ]
-        self._keys.add_outcomes(self._entry_writer.last_chunk_position.sequence + 1, notes)
+        self._idempotency_keys.add_outcomes(self._log_entry_writer.last_chunk_position.sequence + 1, notes)
         return encode_keyed_outcomes(notes)
 
     def _log_commit(self, frames: int, executions: Sequence[ExecutionResult]) -> None:
         commit = self._wal_reader.read_commit(frames)
-        pages, notes = commit.page_frames, self._encode_outcomes(self._outcomes_to_store or executions)
-        chunks: list[NewChunk] = []
+        pages, notes = (
+            commit.page_frames,
+            self._encode_query_outcomes(self._query_outcomes_to_store or executions),
+        )
+        chunks: list[NewlyWrittenChunk] = []
         chunk_bytes = 0
-        for one in self._entry_writer.create_write_entry(
+        for one in self._log_entry_writer.create_write_entry(
             commit.page_size, commit.database_page_count, pages, self._wal_reader.read_page, notes
         ):
             chunks.append(one)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from raylite.actors.core.entry_writer import NewChunk
+from raylite.actors.core.entry_writer import NewlyWrittenChunk
 from raylite.actors.core.leader import Leader
 from raylite.actors.platform import machine
 from raylite.policies import limits
@@ -17,9 +17,9 @@ class ChunkHandoff:
     The loop takes the chunks before it handles the results of the queries that created them.
     """
 
-    def __init__(self, deliver: Callable[[Sequence[NewChunk]], None]) -> None:
+    def __init__(self, deliver: Callable[[Sequence[NewlyWrittenChunk]], None]) -> None:
         self._deliver_chunks, self._is_closed = deliver, False
-        self._pending_chunks: deque[Sequence[NewChunk]] = deque()
+        self._pending_chunks: deque[Sequence[NewlyWrittenChunk]] = deque()
         self._put_allowed_event = machine.current_machine.new_event()
         self._put_allowed_event.set()
 
@@ -28,7 +28,7 @@ class ChunkHandoff:
         """Whether adding chunks would block the writer's thread, because too many chunks await a quorum."""
         return not self._put_allowed_event.is_set()
 
-    def put(self, chunks: Sequence[NewChunk]) -> None:
+    def put(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
         """Add new chunks, from the writer's thread. Blocks while too much of the log is uncommitted."""
         if not self._is_closed:
             self._pending_chunks.append(chunks)
@@ -42,7 +42,7 @@ class ChunkHandoff:
         if (
             leader
             and not self._is_closed
-            and leader.chunk_window.end_ordinal - leader.commit_index.quorum_acked_ordinal
+            and leader.chunk_window.end_ordinal - leader.commit_index.quorum_acked_chunk_ordinal
             > limits.MAX_UNCOMMITTED_CHUNKS
         ):
             self._put_allowed_event.clear()
@@ -54,7 +54,7 @@ class ChunkHandoff:
 
         While `put` is blocked, the callback is called even if no chunk is queued.
         """
-        chunks: list[NewChunk] = []
+        chunks: list[NewlyWrittenChunk] = []
         while self._pending_chunks:
             chunks += self._pending_chunks.popleft()
         if (chunks or not self._put_allowed_event.is_set()) and not self._is_closed:

@@ -27,7 +27,7 @@ _EMPTY_RESULT_BYTES: Final = 64
 """The approximate encoded size of a result without rows."""
 
 
-def is_final_outcome(execution: ExecutionResult) -> bool:
+def must_store_outcome(execution: ExecutionResult) -> bool:
     """Return whether a query's result or error must be stored, so that a retry on any primary gets the same one.
 
     The outcome of a successful read need not be stored.

@@ -43,43 +43,44 @@ class InteractiveTransaction:
         client_connection: The connection on which the transaction began. The transaction ends when that connection
             closes.
         first_query: The first query, as `raylite queries` shows it.
-        latest_step_job: The job of the transaction's newest query.
+        latest_query_job: The job of the transaction's newest query.
         deadline: When the transaction times out. The clock starts when the transaction gets the writer.
         idle_deadline: When the transaction times out unless its next query has arrived.
         timeout_timer: Fires no later than the timeout of an idle transaction. It is kept between steps.
-        has_only_few_point_statements: Whether the transaction has run only a few point statements, so that its commit
+        is_small_enough_for_event_loop: Whether the transaction has run only a few point statements, so that its commit
             is short too. A point statement has no loop, trigger or function call.
         end_reason: Why the transaction ended or must end, or "".
     """
 
     def __init__(self, name: str, caller: Connection | None, first: Query, job: WriteJob) -> None:
-        self.name, self.client_connection, self.first_query, self.latest_step_job = name, caller, first, job
+        self.name, self.client_connection, self.first_query, self.latest_query_job = name, caller, first, job
         self.state = TransactionState.BUSY
         self.deadline = self.idle_deadline = math.inf
         self.timeout_timer: asyncio.TimerHandle | None = None
         self.end_reason = ""
-        self.has_only_few_point_statements = True
+        self.is_small_enough_for_event_loop = True
 
 
 class WriteJob(ScheduledRequest):
     """A request that needs the write connection. Only `run` is called off the event loop.
 
     Attributes:
-        group_kind: Jobs share a group only with jobs of the same kind, and overtake other kinds to join it.
-        must_run_in_group: Whether the job runs in a `JobGroup` even when it is alone, so that `run` is never called.
-        may_join_group: Whether the job may share a SQLite transaction with other jobs.
-        group_wait_deadline: Until when the job may wait for others to join its group.
+        group_commit_kind: Jobs share a group only with jobs of the same kind, and overtake other kinds to join it.
+        requires_group_commit: Whether the job runs in a `JobGroup` even when it is alone, so that `run` is never
+            called.
+        may_join_group_commit: Whether the job may share a SQLite transaction with other jobs.
+        group_commit_wait_deadline: Until when the job may wait for others to join its group.
         transaction: The interactive transaction of which the job is a step.
     """
 
-    __slots__ = ("group_wait_deadline", "may_join_group", "transaction")
+    __slots__ = ("group_commit_wait_deadline", "may_join_group_commit", "transaction")
 
-    group_kind: ClassVar[str] = "sql"
-    must_run_in_group: ClassVar[bool] = False
+    group_commit_kind: ClassVar[str] = "sql"
+    requires_group_commit: ClassVar[bool] = False
 
     def __init__(self, query: Query, arrived: float, seconds: float, may_group: bool = False) -> None:
         super().__init__(query, arrived, seconds)
-        self.may_join_group, self.group_wait_deadline = may_group, 0.0
+        self.may_join_group_commit, self.group_commit_wait_deadline = may_group, 0.0
         self.transaction: InteractiveTransaction | None = None
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
@@ -103,7 +104,7 @@ class WriteJob(ScheduledRequest):
         """
         raise NotImplementedError
 
-    def describe_wait_timeout(self) -> str:
+    def describe_resource_wait_timeout(self) -> str:
         """Return the error text for a job that timed out while its group waited for a resource."""
         raise NotImplementedError
 
@@ -164,8 +165,8 @@ class InternalWriteJob(WriteJob):
 class JobRunner(Protocol):
     """The interface through which a feature, such as import, runs an `InternalWriteJob` on a primary.
 
-    `run` and `track_as_query_once_open` raise `NotPrimary` unless the primary is open and has the database with that
-    id.
+    `run` and `wait_until_open_and_track_query` raise `NotPrimary` unless the primary is open and has the database with
+    that id.
     """
 
     async def wait_until_open(self, seconds: float) -> None:
@@ -175,6 +176,6 @@ class JobRunner(Protocol):
         """Queue a write job. Return its result and bookmark, once every log entry that the job saw is committed."""
         ...
 
-    def track_as_query_once_open(self, database_id: str) -> AbstractAsyncContextManager[None]:
+    def wait_until_open_and_track_query(self, database_id: str) -> AbstractAsyncContextManager[None]:
         """Wait while the primary is opening, then count the block as a query in flight, for which a drain waits."""
         ...

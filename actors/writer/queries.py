@@ -19,7 +19,7 @@ _GROUP_COMMIT_MODES: Final = (Mode.RUN, Mode.BATCH)
 class QueryJob(WriteJob):
     """The write job for a query that may write, a step of an interactive transaction, or an idempotency key lookup."""
 
-    __slots__ = ("_should_record_plan",)
+    __slots__ = ("_should_record_query_plan",)
 
     def __init__(self, query: Query, arrived: float, seconds: float) -> None:
         # A retry runs alone, so that two attempts at one write are never in the same group.
@@ -29,16 +29,16 @@ class QueryJob(WriteJob):
             and all(is_cacheable(one.sql) for one in query.statements)
         )
         super().__init__(query, arrived, seconds, may_group)
-        self._should_record_plan = False
+        self._should_record_query_plan = False
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         """Run the query or, if the client only asks whether a write took effect, look up its idempotency key."""
         query = self.query
         if query.mode is Mode.SETTLE:
-            return file.resolve_key(query)
-        result = file.run(query, seconds, refusal, self.cursor)
-        if self._should_record_plan and result.execution.error is None:
-            file.engine.record_query_plan(query)
+            return file.resolve_in_doubt_write(query)
+        result = file.run_query(query, seconds, refusal, self.cursor)
+        if self._should_record_query_plan and result.execution_result.error is None:
+            file.engine.record_successful_query(query)
         return result
 
     def may_run_on_event_loop(self, file: PrimaryFile) -> bool:
@@ -51,11 +51,11 @@ class QueryJob(WriteJob):
         """
         query, transaction = self.query, self.transaction
         if transaction is not None and query.mode is Mode.COMMIT:
-            return transaction.has_only_few_point_statements
+            return transaction.is_small_enough_for_event_loop
         is_point = file.engine.is_point_query(query)
-        self._should_record_plan = not is_point
+        self._should_record_query_plan = not is_point
         if transaction is not None and not (is_point and query.step < limits.MAX_GROUP_COMMIT_QUERIES):
-            transaction.has_only_few_point_statements = False
+            transaction.is_small_enough_for_event_loop = False
         return is_point
 
     def create_group(

@@ -31,7 +31,7 @@ class TransactionManager:
         self._database_name, self._writer, self._idle_timer, self._config = name, writer, idleness, config
         self._open_transactions: dict[str, InteractiveTransaction] = {}
         self._end_reasons_by_id: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
-        self._watched_connections: set[Connection] = set()
+        self._clients_watched_for_disconnect: set[Connection] = set()
 
     def attach_job_to_transaction(self, job: WriteJob, caller: Connection | None) -> None:
         """Register the job as the next step of its transaction. Raises `TransactionLost` if the step cannot run.
@@ -42,7 +42,7 @@ class TransactionManager:
         name = query.transaction.hex()
         transaction = self._open_transactions.get(name)
         is_idle = transaction is not None and transaction.state is TransactionState.IDLE
-        last_step = transaction.latest_step_job.query.step if transaction else 0
+        last_step = transaction.latest_query_job.query.step if transaction else 0
         if query.mode is Mode.COMMIT:
             if not is_idle or query.step < last_step:
                 return
@@ -63,10 +63,10 @@ class TransactionManager:
             raise TransactionLost(
                 self._database_name, "the primary received a query of this transaction twice or out of order"
             )
-        transaction.state, transaction.latest_step_job = TransactionState.BUSY, job
+        transaction.state, transaction.latest_query_job = TransactionState.BUSY, job
         job.transaction = transaction
 
-    def on_step_ended(self, transaction: InteractiveTransaction, error: Error | None) -> None:
+    def on_transaction_query_ended(self, transaction: InteractiveTransaction, error: Error | None) -> None:
         """Start the idle timeout for the client's next query, or close the transaction if the step ended it."""
         if transaction.state is TransactionState.ENDED:
             return
@@ -124,9 +124,9 @@ class TransactionManager:
         sql = f"(idle in a transaction that began with) {statements[0].sql if statements else ''}"
         first = msgspec.structs.replace(job.query, statements=(Statement(sql),))
         transaction = self._open_transactions[name] = InteractiveTransaction(name, caller, first, job)
-        self._idle_timer.add_operations(1)
-        if caller is not None and caller not in self._watched_connections:
-            self._watched_connections.add(caller)
+        self._idle_timer.adjust_operations_in_progress(1)
+        if caller is not None and caller not in self._clients_watched_for_disconnect:
+            self._clients_watched_for_disconnect.add(caller)
             caller.on_closed(lambda _: self._on_client_disconnected(caller))
         return transaction
 
@@ -149,7 +149,7 @@ class TransactionManager:
         self._abort(transaction, reason)
 
     def _on_client_disconnected(self, caller: Connection) -> None:
-        self._watched_connections.discard(caller)
+        self._clients_watched_for_disconnect.discard(caller)
         for transaction in [
             one for one in self._open_transactions.values() if one.client_connection is caller
         ]:
@@ -167,4 +167,4 @@ class TransactionManager:
         transaction.state, transaction.end_reason = TransactionState.ENDED, transaction.end_reason or reason
         del self._open_transactions[transaction.name]
         self._end_reasons_by_id.put(transaction.name, transaction.end_reason)
-        self._idle_timer.add_operations(-1)
+        self._idle_timer.adjust_operations_in_progress(-1)

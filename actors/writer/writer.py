@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol, TypeVar
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.job import ThreadJob, wait_until
 from raylite.actors.scheduler.request import (
-    SEE_QUERIES_ADVICE,
+    SEE_QUERIES_COMMAND_HINT,
     RequestEvent,
     RequestQueue,
     RequestState,
@@ -51,19 +51,19 @@ class WriterEvent(enum.IntEnum):
     A job that leaves a transaction open has its own end event.
     """
 
-    START = enum.auto()
-    END = enum.auto()
-    END_IN_TRANSACTION = enum.auto()
+    START_JOB = enum.auto()
+    END_JOB = enum.auto()
+    END_JOB_IN_TRANSACTION = enum.auto()
     CLOSE = enum.auto()
 
 
 WRITER_TRANSITIONS: Final = {
-    (WriterState.IDLE, WriterEvent.START): WriterState.EXECUTING,
-    (WriterState.IN_TRANSACTION, WriterEvent.START): WriterState.EXECUTING,
-    (WriterState.EXECUTING, WriterEvent.END): WriterState.IDLE,
-    (WriterState.EXECUTING, WriterEvent.END_IN_TRANSACTION): WriterState.IN_TRANSACTION,
-    (WriterState.CLOSED, WriterEvent.END): WriterState.CLOSED,
-    (WriterState.CLOSED, WriterEvent.END_IN_TRANSACTION): WriterState.CLOSED,
+    (WriterState.IDLE, WriterEvent.START_JOB): WriterState.EXECUTING,
+    (WriterState.IN_TRANSACTION, WriterEvent.START_JOB): WriterState.EXECUTING,
+    (WriterState.EXECUTING, WriterEvent.END_JOB): WriterState.IDLE,
+    (WriterState.EXECUTING, WriterEvent.END_JOB_IN_TRANSACTION): WriterState.IN_TRANSACTION,
+    (WriterState.CLOSED, WriterEvent.END_JOB): WriterState.CLOSED,
+    (WriterState.CLOSED, WriterEvent.END_JOB_IN_TRANSACTION): WriterState.CLOSED,
     **{(state, WriterEvent.CLOSE): WriterState.CLOSED for state in WriterState},
 }
 
@@ -113,7 +113,7 @@ class Writer:
 
     Attributes:
         open_transaction: The transaction that is open on the connection.
-        has_lost_commit: Whether SQLite committed something that did not become a log entry.
+        has_unlogged_commit: Whether SQLite committed something that did not become a log entry.
     """
 
     def __init__(
@@ -126,20 +126,20 @@ class Writer:
         transaction_seconds: float,
     ) -> None:
         self._database_name, self._file, self._workers, self._owner = name, file, workers, owner
-        self._chunk_handoff, self._transaction_seconds = handoff, transaction_seconds
+        self._chunk_handoff, self._transaction_timeout_seconds = handoff, transaction_seconds
         self._loop = asyncio.get_running_loop()
         self.state = WriterState.IDLE
         self.open_transaction: InteractiveTransaction | None = None
-        self.has_lost_commit = False
+        self.has_unlogged_commit = False
         self._queue = RequestQueue[WriteJob](self._on_queue_timeout)
         self._priority_queue = RequestQueue[WriteJob](self._on_queue_timeout)
         self._awaiting_checkpoint_queue = RequestQueue[WriteJob](self._on_checkpoint_wait_timeout)
-        self._awaiting_resource_queue = RequestQueue[WriteJob](self._on_resource_wait_timeout)
+        self._jobs_awaiting_group_resource = RequestQueue[WriteJob](self._on_resource_wait_timeout)
         self._running_group: JobGroup | None = None
         self._maintenance_queue: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
         self._running_jobs: Sequence[WriteJob] | None = None
-        self._group_wait_timer: asyncio.TimerHandle | None = None
-        self._is_scheduling = False
+        self._group_commit_wait_timer: asyncio.TimerHandle | None = None
+        self._is_starting_queued_jobs = False
         file.memory_budget, self._allows_jobs_on_event_loop = (
             workers.resources.memory_budget,
             workers.resources.allows_sql_on_event_loop,
@@ -163,18 +163,18 @@ class Writer:
             self._priority_queue.push(job)
             self._start_queued_jobs()
         elif (
-            len(self._queue) + len(self._awaiting_checkpoint_queue) + len(self._awaiting_resource_queue)
+            len(self._queue) + len(self._awaiting_checkpoint_queue) + len(self._jobs_awaiting_group_resource)
             >= limit
             and not query.repeated
         ):
             # A retry is exempt, because only the writer can tell its client the outcome of the write.
             what = f"the write queue of database {self._database_name!r} is full ({limit:,} writes)"
-            self._owner.fail_request(job, Overloaded(what, limit, SEE_QUERIES_ADVICE))
-        elif job.may_join_group:
-            job.group_wait_deadline = boottime() + limits.GROUP_COMMIT_WAIT_SECONDS
+            self._owner.fail_request(job, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT))
+        elif job.may_join_group_commit:
+            job.group_commit_wait_deadline = boottime() + limits.GROUP_COMMIT_WAIT_SECONDS
             self._queue.push(job)
             if len(self._queue) == 1:  # jobs that arrived together join the group first
-                self.schedule_soon()
+                self.start_next_job_soon()
         else:
             self._queue.push(job)
             self._start_queued_jobs()
@@ -187,7 +187,7 @@ class Writer:
             or self._awaiting_checkpoint_queue.remove(job)
         ):
             self._owner.fail_request(job, error)
-            self.schedule_soon()
+            self.start_next_job_soon()
 
     def run_maintenance(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Queue maintenance, such as a checkpoint, ahead of clients' jobs, and return a future of its result.
@@ -207,7 +207,7 @@ class Writer:
 
         The transaction's `end_reason` must be set first.
         """
-        job = transaction.latest_step_job
+        job = transaction.latest_query_job
         self.reject_if_queued(job, TransactionLost(self._database_name, transaction.end_reason))
         if job.state is RequestState.RUNNING and job.query.mode is not Mode.COMMIT:
             self._file.engine.interrupt()
@@ -217,9 +217,9 @@ class Writer:
         """Requeue the writes that waited for a checkpoint, ahead of newer jobs."""
         for job in reversed(self._awaiting_checkpoint_queue.drain()):
             self._queue.push(job, front=True)
-        self.schedule_soon()
+        self.start_next_job_soon()
 
-    def schedule_soon(self) -> None:
+    def start_next_job_soon(self) -> None:
         """Try to start the next queued job, once the event loop has handled its current events."""
         if self._queue:
             self._loop.call_soon(self._start_queued_jobs)
@@ -227,12 +227,12 @@ class Writer:
     def stop(self) -> None:
         """Reject everything that is queued, and interrupt a running group. A job that runs alone continues."""
         self._apply_event(WriterEvent.CLOSE)
-        if self._group_wait_timer is not None:
-            self._group_wait_timer.cancel()
+        if self._group_commit_wait_timer is not None:
+            self._group_commit_wait_timer.cancel()
         for queue in (
             self._priority_queue,
             self._awaiting_checkpoint_queue,
-            self._awaiting_resource_queue,
+            self._jobs_awaiting_group_resource,
             self._queue,
         ):
             for job in queue.drain():
@@ -261,16 +261,16 @@ class Writer:
     # Choosing the next job
 
     def _start_queued_jobs(self) -> None:
-        if self._is_scheduling:
+        if self._is_starting_queued_jobs:
             return
-        self._is_scheduling = True
+        self._is_starting_queued_jobs = True
         try:
             while self.state in (WriterState.IDLE, WriterState.IN_TRANSACTION) and self._start_next_job():
                 pass
         except Exception as error:  # noqa: BLE001 - the loop would only log it, and jobs would wait for ever
             self._owner.crash(error)
         finally:
-            self._is_scheduling = False
+            self._is_starting_queued_jobs = False
 
     def _start_next_job(self) -> bool:
         if (job := self._priority_queue.first()) is not None:
@@ -279,11 +279,11 @@ class Writer:
         elif self.open_transaction is not None:
             if not self.open_transaction.end_reason:
                 return False
-            self._start_work((), self._file.engine.roll_back, self._on_rollback_ended)
+            self._run_on_write_connection((), self._file.engine.roll_back, self._on_rollback_ended)
         elif self._maintenance_queue:
             function, future = self._maintenance_queue.popleft()
             if not future.cancelled():
-                self._start_work((), function, partial(resolve_future_from_job, future))
+                self._run_on_write_connection((), function, partial(resolve_future_from_job, future))
         elif (job := self._queue.first()) is not None:
             return self._start_head_of_queue(job)
         else:
@@ -296,37 +296,39 @@ class Writer:
             self._queue.remove(head)
             self._on_queue_timeout(head)
             return True
-        if wal_refusal is not None and (head.transaction is not None or head.must_run_in_group):
+        if wal_refusal is not None and (head.transaction is not None or head.requires_group_commit):
             # A transaction or a group cannot pause once it has begun.
             self._queue.remove(head)
             self._awaiting_checkpoint_queue.push(head)
             return True
         group = [head]
-        if head.may_join_group and wal_refusal is None and self._owner.write_rejection_error() is None:
-            if now < head.group_wait_deadline and self._owner.is_awaiting_quorum():
-                if self._group_wait_timer is None:
-                    self._group_wait_timer = self._loop.call_later(
-                        head.group_wait_deadline - now, self._end_group_wait, head
+        if head.may_join_group_commit and wal_refusal is None and self._owner.write_rejection_error() is None:
+            if now < head.group_commit_wait_deadline and self._owner.is_awaiting_quorum():
+                if self._group_commit_wait_timer is None:
+                    self._group_commit_wait_timer = self._loop.call_later(
+                        head.group_commit_wait_deadline - now, self._end_group_commit_wait, head
                     )
                 return False
-            kind = head.group_kind
+            kind = head.group_commit_kind
             candidates = [
-                one for one in islice(self._queue, limits.MAX_GROUP_COMMIT_QUERIES) if one.group_kind == kind
+                one
+                for one in islice(self._queue, limits.MAX_GROUP_COMMIT_QUERIES)
+                if one.group_commit_kind == kind
             ]
-            group = [*takewhile(lambda one: one.may_join_group and now < one.deadline, candidates)]
-        if self._group_wait_timer is not None:
-            self._group_wait_timer.cancel()
-            self._group_wait_timer = None
+            group = [*takewhile(lambda one: one.may_join_group_commit and now < one.deadline, candidates)]
+        if self._group_commit_wait_timer is not None:
+            self._group_commit_wait_timer.cancel()
+            self._group_commit_wait_timer = None
         for job in group:
             self._queue.remove(job)
-        if len(group) > 1 or head.must_run_in_group:
+        if len(group) > 1 or head.requires_group_commit:
             self._start_group(group)
         else:
             self._start_single_job(head, wal_refusal)
         return True
 
-    def _end_group_wait(self, head: WriteJob) -> None:
-        self._group_wait_timer, head.group_wait_deadline = None, 0.0
+    def _end_group_commit_wait(self, head: WriteJob) -> None:
+        self._group_commit_wait_timer, head.group_commit_wait_deadline = None, 0.0
         self._start_queued_jobs()
 
     # Running a job
@@ -336,31 +338,35 @@ class Writer:
         refusal = self._owner.write_rejection_error() or wal_refusal
         if (transaction := job.transaction) is not None:
             self.open_transaction = transaction
-            transaction.deadline = min(transaction.deadline, boottime() + self._transaction_seconds)
+            transaction.deadline = min(transaction.deadline, boottime() + self._transaction_timeout_seconds)
             deadline = min(deadline, transaction.deadline)
 
         def run() -> JobResult:
             # `abort_transaction` may have interrupted the engine before the statement began.
             if transaction is not None and transaction.end_reason:
-                return file.build_skipped_result(TransactionLost(self._database_name, transaction.end_reason))
+                return file.build_skipped_query_result(
+                    TransactionLost(self._database_name, transaction.end_reason)
+                )
             return job.run(file, deadline - boottime(), refusal)
 
         is_short = self._allows_jobs_on_event_loop and job.may_run_on_event_loop(file)
         inline = is_short and self._workers.may_block_loop and not self._chunk_handoff.would_block
-        self._start_work((job,), run, partial(self._on_job_ended, job, wal_refusal), inline=inline)
+        self._run_on_write_connection(
+            (job,), run, partial(self._on_job_ended, job, wal_refusal), inline=inline
+        )
 
     def _start_group(self, jobs: Sequence[WriteJob]) -> None:
         group = self._running_group = jobs[0].create_group(
-            jobs, self._file, self._owner.write_rejection_error(), self._on_resource_ready
+            jobs, self._file, self._owner.write_rejection_error(), self._on_group_resource_ready
         )
         if group is None:
             for job in jobs:
-                self._awaiting_resource_queue.push(job)
+                self._jobs_awaiting_group_resource.push(job)
         else:
-            self._start_work(jobs, group.run, partial(self._on_group_ended, group))
+            self._run_on_write_connection(jobs, group.run, partial(self._on_group_ended, group))
 
-    def _on_resource_ready(self, error: Error | None) -> None:
-        waiting = self._awaiting_resource_queue.drain()
+    def _on_group_resource_ready(self, error: Error | None) -> None:
+        waiting = self._jobs_awaiting_group_resource.drain()
         if error is not None:
             for job in waiting:
                 self._owner.fail_request(job, error)
@@ -369,7 +375,7 @@ class Writer:
             self._queue.push(job, front=True)
         self._start_queued_jobs()
 
-    def _start_work(
+    def _run_on_write_connection(
         self,
         jobs: Sequence[WriteJob],
         function: Callable[[], T],
@@ -383,12 +389,12 @@ class Writer:
             if not self._file.engine.in_transaction:
                 self.open_transaction = None
             self._apply_event(
-                WriterEvent.END if self.open_transaction is None else WriterEvent.END_IN_TRANSACTION
+                WriterEvent.END_JOB if self.open_transaction is None else WriterEvent.END_JOB_IN_TRANSACTION
             )
             ended(work)
             self._start_queued_jobs()
 
-        self._apply_event(WriterEvent.START)
+        self._apply_event(WriterEvent.START_JOB)
         self._running_jobs = jobs
         for job in jobs:
             job.apply_event(RequestEvent.START)
@@ -403,7 +409,7 @@ class Writer:
         except Exception as error:  # noqa: BLE001 - `_handle_job_error` raises what is not a raylite error
             self._owner.fail_request(job, self._handle_job_error(error))
             return
-        if wal_refusal is None or result.execution.error is not wal_refusal:
+        if wal_refusal is None or result.execution_result.error is not wal_refusal:
             self._owner.on_write_finished(job, result)
         elif self._requeue(job):
             self._awaiting_checkpoint_queue.push(job)
@@ -419,18 +425,18 @@ class Writer:
                 self._owner.fail_request(job, OutcomeUnknown(self._database_name, cause.summary))
             return
         if group.rollback_cause is not None:
-            self._stop_if_commit_lost(group.rollback_cause)
+            self._stop_if_commit_unlogged(group.rollback_cause)
         for job, result in group.finished_jobs:
             self._owner.on_write_finished(job, result)
         if len(group.finished_jobs) < len(group.jobs):
             for job in group.jobs_to_run_alone:
-                job.may_join_group = False
+                job.may_join_group_commit = False
             self._requeue_at_front([job for job in reversed(group.jobs) if job.state is RequestState.RUNNING])
 
     def _requeue_at_front(self, last_first: Sequence[WriteJob]) -> None:
         for job in last_first:
             if self._requeue(job):
-                job.group_wait_deadline = 0.0
+                job.group_commit_wait_deadline = 0.0
                 self._queue.push(job, front=True)
 
     def _requeue(self, job: WriteJob) -> bool:
@@ -445,19 +451,19 @@ class Writer:
         try:
             work.result()
         except Exception as error:  # noqa: BLE001 - the connection may still hold uncommitted changes
-            self.has_lost_commit = True
+            self.has_unlogged_commit = True
             self.stop()
             self._owner.report_corruption(error)
 
     def _handle_job_error(self, error: Exception) -> Error:
-        self._stop_if_commit_lost(error)
+        self._stop_if_commit_unlogged(error)
         if not isinstance(error, Error):
             raise error
         return error
 
-    def _stop_if_commit_lost(self, error: Exception) -> None:
-        if self._file.lost_commit:
-            self.has_lost_commit = True
+    def _stop_if_commit_unlogged(self, error: Exception) -> None:
+        if self._file.has_unlogged_commit:
+            self.has_unlogged_commit = True
             self.stop()
             self._owner.report_corruption(error)
 
@@ -491,7 +497,7 @@ class Writer:
     def _on_queue_timeout(self, job: WriteJob) -> None:
         blocker = "earlier queries" if self.open_transaction is None else "an open transaction"
         what = f"the query timed out waiting for {blocker} on database {self._database_name!r}"
-        self._owner.fail_request(job, Overloaded(what, len(self._queue), SEE_QUERIES_ADVICE))
+        self._owner.fail_request(job, Overloaded(what, len(self._queue), SEE_QUERIES_COMMAND_HINT))
 
     def _on_checkpoint_wait_timeout(self, job: WriteJob) -> None:
         refusal = self._owner.wal_limit_error()
@@ -503,7 +509,11 @@ class Writer:
     def _on_resource_wait_timeout(self, job: WriteJob) -> None:
         self._owner.fail_request(
             job,
-            Overloaded(job.describe_wait_timeout(), len(self._awaiting_resource_queue), SEE_QUERIES_ADVICE),
+            Overloaded(
+                job.describe_resource_wait_timeout(),
+                len(self._jobs_awaiting_group_resource),
+                SEE_QUERIES_COMMAND_HINT,
+            ),
         )
 
     def _closed_error(self) -> Unreachable:

@@ -30,7 +30,7 @@ ROW_OVERHEAD_BYTES: Final = 32
 
 A row advances the feed's position by the size of its body plus this overhead.
 """
-END_OF_RECORD_COUNT: Final = 0xFFFFFFFF
+ALL_CHANGES_CONSUMED: Final = 0xFFFFFFFF
 """The value of `FeedCursor.changes_consumed` which means that all changes of the cursor's feed record have been read.
 """
 
@@ -110,7 +110,7 @@ class FeedCursor(msgspec.Struct, frozen=True):
     Attributes:
         history_id: Identifies the database, as in its bookmarks.
         position: The position of a record's last row.
-        changes_consumed: How many changes of that record precede the cursor, or `END_OF_RECORD_COUNT`.
+        changes_consumed: How many changes of that record precede the cursor, or `ALL_CHANGES_CONSUMED`.
         transaction_id: The random id of the record's transaction. A restore reuses positions, but never these ids.
     """
 

@@ -40,12 +40,12 @@ class ColumnType(enum.StrEnum):
 class RowChunk(msgspec.Struct, frozen=True, array_like=True):
     """A batch of rows to load. `values` has one value for each of `columns`, row after row.
 
-    `default_value_indexes` has the positions in `values` at which the column's default applies instead.
+    `indexes_using_column_default` has the positions in `values` at which the column's default applies instead.
     """
 
     columns: tuple[str, ...]
     values: list[Value]
-    default_value_indexes: list[int] = []
+    indexes_using_column_default: list[int] = []
 
 
 class StagedChunks(msgspec.Struct, frozen=True, array_like=True):

@@ -76,7 +76,7 @@ def choose_followers(
     return tuple(site.follower for site in chosen[len(beside) :])
 
 
-def crowded(
+def followers_sharing_nodes(
     database_id: str, sites: Sequence[FollowerLocation], members: Collection[str], near: str, regions: Regions
 ) -> tuple[str, ...]:
     """Return the followers of a database that should be replaced to spread its members more evenly over nodes.

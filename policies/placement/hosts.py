@@ -16,7 +16,7 @@ GUESTS_BEFORE_NEW_HOST: Final = 64
 
 A smaller number would not be worth another process.
 """
-_RESERVED_CAPACITY_DIVISOR: Final = 8
+_GUEST_SLOTS_PER_RESERVED_SLOT: Final = 8
 """A shared host keeps its capacity divided by this number free, so a waking database rarely waits for an eviction."""
 
 
@@ -98,4 +98,4 @@ def excess_guests(guests: int, capacity: int) -> int:
 
 
 def _reserved_guest_slots(capacity: int) -> int:
-    return max(1, capacity // _RESERVED_CAPACITY_DIVISOR)
+    return max(1, capacity // _GUEST_SLOTS_PER_RESERVED_SLOT)

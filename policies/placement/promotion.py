@@ -20,7 +20,7 @@ MAX_BUSY_GAP_SECONDS: Final = 5.0
 """The longest drop in load that does not end a database's busy period."""
 MIN_SECONDS_BETWEEN_MOVES: Final = 300.0
 """Minimum time before a change in load moves a database between a shared host and its own actors again."""
-MIN_LOAD_RATIO_TO_DISPLACE: Final = 4.0
+MIN_LOAD_RATIO_FOR_DEMOTION: Final = 4.0
 """How many times busier a database in a shared host must be than a database with its own actors to replace it."""
 
 
@@ -74,4 +74,4 @@ def database_to_demote(rates: Mapping[str, float], candidate_rate: float) -> str
     The result is "" if no database in `rates` is quiet enough.
     """
     name = min(rates, key=lambda one: (rates[one], one), default="")
-    return name if name and rates[name] * MIN_LOAD_RATIO_TO_DISPLACE <= candidate_rate else ""
+    return name if name and rates[name] * MIN_LOAD_RATIO_FOR_DEMOTION <= candidate_rate else ""

@@ -20,7 +20,7 @@ _MAX_STANDBY_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
 """The number of extra nodes that raylite may start followers on, to replace followers that fail on live nodes."""
 
 
-class ExtraNodeRequest(msgspec.Struct, frozen=True):
+class ExtraFollowerNodeRequest(msgspec.Struct, frozen=True):
     """A request to start followers on more Ray nodes than the system's `StorageNodeGoal` asks for.
 
     Attributes:
@@ -34,21 +34,21 @@ class ExtraNodeRequest(msgspec.Struct, frozen=True):
     wanted_regions: tuple[str, ...] = ()
 
 
-NO_EXTRA_NODES: Final = ExtraNodeRequest()
-ALL_USEFUL_NODES: Final = ExtraNodeRequest(wants_all_useful_nodes=True)
-EMPTY_NODE_GOAL: Final = StorageNodeGoal()
+NO_EXTRA_NODES: Final = ExtraFollowerNodeRequest()
+ALL_USEFUL_NODES: Final = ExtraFollowerNodeRequest(wants_all_useful_nodes=True)
+DEFAULT_STORAGE_NODE_GOAL: Final = StorageNodeGoal()
 
 
 class JournalScanScope(msgspec.Struct, frozen=True):
     """The nodes whose disks the registry scans for journals, besides the nodes that already run a follower.
 
     Attributes:
-        extra_nodes: See `ExtraNodeRequest`.
+        extra_nodes: See `ExtraFollowerNodeRequest`.
         new_node_ids: The ids of nodes that may have brought a journal.
         skipped_node_ids: The ids of nodes that failed recently, and are neither scanned nor taken.
     """
 
-    extra_nodes: ExtraNodeRequest = NO_EXTRA_NODES
+    extra_nodes: ExtraFollowerNodeRequest = NO_EXTRA_NODES
     new_node_ids: tuple[str, ...] = ()
     skipped_node_ids: tuple[str, ...] = ()
 
@@ -71,8 +71,8 @@ def usable_nodes(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]
 def nodes_for_new_followers(
     nodes: Sequence[Node],
     held: Collection[str],
-    goal: StorageNodeGoal = EMPTY_NODE_GOAL,
-    growth: ExtraNodeRequest = NO_EXTRA_NODES,
+    goal: StorageNodeGoal = DEFAULT_STORAGE_NODE_GOAL,
+    growth: ExtraFollowerNodeRequest = NO_EXTRA_NODES,
     unavailable: Collection[str] = (),
 ) -> list[Node]:
     """Return the Ray nodes without a follower on which raylite should start a follower now.
@@ -84,7 +84,7 @@ def nodes_for_new_followers(
         nodes: All live nodes.
         held: The ids of the nodes that have a follower.
         goal: See `StorageNodeGoal`.
-        growth: See `ExtraNodeRequest`.
+        growth: See `ExtraFollowerNodeRequest`.
         unavailable: The ids of nodes whose disks cannot be used.
     """
     kept = _usable_follower_nodes(nodes, held)
@@ -114,7 +114,7 @@ def nodes_for_new_followers(
 
 
 def updated_node_goal(
-    nodes: Sequence[Node], held: Collection[str], goal: StorageNodeGoal = EMPTY_NODE_GOAL
+    nodes: Sequence[Node], held: Collection[str], goal: StorageNodeGoal = DEFAULT_STORAGE_NODE_GOAL
 ) -> StorageNodeGoal:
     """Return the number and kind of storage nodes to keep, after followers have started on new nodes.
 
@@ -125,7 +125,9 @@ def updated_node_goal(
     return StorageNodeGoal(count, goal.labelled or any(node.storage_label for node in nodes))
 
 
-def serving_nodes(nodes: Sequence[Node], held: Collection[str], *, labelled: bool = False) -> list[Node]:
+def nodes_for_starting_actors(
+    nodes: Sequence[Node], held: Collection[str], *, labelled: bool = False
+) -> list[Node]:
     """Return the nodes on which new primaries, replicas, hosts and control actors may start.
 
     These are each region's most suitable nodes among those that run a follower (`held`). If raylite has no such node,
@@ -156,7 +158,7 @@ def ranked_node_groups(
     Each group includes the nodes of the earlier groups.
 
     Args:
-        serving: The result of `serving_nodes`.
+        serving: The result of `nodes_for_starting_actors`.
         region: The preferred region, or "".
         avoid: A node to avoid if the region has another.
         strictly: Whether to prefer another region to the node `avoid`.
@@ -183,7 +185,7 @@ def _needed_node_count(nodes: Iterable[Node]) -> int:
     return max(FOLLOWERS, len({node.region for node in nodes}))
 
 
-def _adds_wanted_region(node: Node, growth: ExtraNodeRequest) -> bool:
+def _adds_wanted_region(node: Node, growth: ExtraFollowerNodeRequest) -> bool:
     if node.region in growth.wanted_regions:
         return True
     return node.region != NO_REGION and (growth.wants_all_useful_nodes or not node.autoscaled)

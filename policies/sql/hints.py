@@ -21,7 +21,7 @@ _READ_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "PRAGMA"})
 _COUNT_CALL_PATTERN: Final = re.compile(r"""\bcount["`\]]?\s*(?:\(|--|/\*)""", re.IGNORECASE)
 """Matches every call of count(), even with a quoted name or a comment after the name. A false match is harmless."""
 
-_cached_main_keyword: Final = lru_cache(limits.SQL_CACHE_ENTRIES // 4)(statement_keyword)
+_cached_statement_keyword: Final = lru_cache(limits.SQL_CACHE_ENTRIES // 4)(statement_keyword)
 
 
 def looks_like_read(query: Query) -> bool:
@@ -31,7 +31,7 @@ def looks_like_read(query: Query) -> bool:
     for statement in query.statements:
         sql = statement.sql
         is_short = len(sql) <= limits.MAX_SQL_CHARACTERS_IN_STATS
-        if (_cached_main_keyword(sql) if is_short else statement_keyword(sql)) not in _READ_KEYWORDS:
+        if (_cached_statement_keyword(sql) if is_short else statement_keyword(sql)) not in _READ_KEYWORDS:
             return False
     return True
 
@@ -50,7 +50,7 @@ class FastStatementCache:
 
     def __init__(self, capacity: int = limits.SQL_CACHE_ENTRIES, *, exclude_counts: bool = False) -> None:
         self._is_fast_by_sql: SqlCache[bool] = SqlCache(capacity)
-        self._treats_count_as_slow = exclude_counts
+        self._is_sql_count_always_slow = exclude_counts
 
     def is_fast(self, statements: Sequence[Statement]) -> bool:
         """Return whether every statement is known to be fast."""
@@ -68,15 +68,16 @@ class FastStatementCache:
             if fast and self._is_fast_by_sql.get(sql):
                 continue  # The common case. If the entry is evicted, the next run restores it.
             if len(sql) <= limits.CACHED_SQL_CHARACTERS:
-                self._store_hint(
-                    sql, fast=fast and not (self._treats_count_as_slow and _COUNT_CALL_PATTERN.search(sql))
+                self._store_is_fast(
+                    sql,
+                    fast=fast and not (self._is_sql_count_always_slow and _COUNT_CALL_PATTERN.search(sql)),
                 )
 
     def mark_slow(self, statements: Sequence[Statement]) -> None:
         """Treat these statements, and those that differ only in literals, as slow until a fast run is recorded."""
         for statement in statements:
-            self._store_hint(statement.sql, fast=False)
+            self._store_is_fast(statement.sql, fast=False)
 
-    def _store_hint(self, sql: str, *, fast: bool) -> None:
+    def _store_is_fast(self, sql: str, *, fast: bool) -> None:
         self._is_fast_by_sql.put(fingerprint(sql), fast)
         self._is_fast_by_sql.put(sql, fast)

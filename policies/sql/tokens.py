@@ -74,10 +74,10 @@ _TRIGGER_END: Final = re.compile(
     rf"{_WHITESPACE_OR_COMMENTS_PATTERN}(?ai:END){_WHITESPACE_OR_COMMENTS_PATTERN};"
 )
 _TEMP_KEYWORDS: Final = frozenset({"TEMP", "TEMPORARY"})
-_TRIGGER_DETECTION_TOKENS: Final = _TEMP_KEYWORDS | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
+_TOKENS_TO_DETECT_TRIGGER: Final = _TEMP_KEYWORDS | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
 # To skip quoted text, it is enough to read a doubled quote as the end of one token and the start of the next.
 _QUOTED_TEXT: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
-_UP_TO_LAST_TOKEN: Final = re.compile(
+_UP_TO_LAST_TOKEN_PATTERN: Final = re.compile(
     rf"""(?>(?:{_WHITESPACE_OR_COMMENTS_PATTERN}(?:[^'"`\[/-]++|{_QUOTED_TEXT}|[/-]))*)"""
 )
 
@@ -128,7 +128,7 @@ def is_empty_sql(sql: str) -> bool:
 
 def strip_trailing_comments(sql: str) -> str:
     """Return the text without its trailing comments and white space."""
-    match = _UP_TO_LAST_TOKEN.match(sql)
+    match = _UP_TO_LAST_TOKEN_PATTERN.match(sql)
     return match[0].rstrip() if match else ""
 
 
@@ -184,5 +184,5 @@ def _creates_trigger(sql: str, start: int) -> bool:
     words = (token.text.upper() for token in tokens(sql, start))
     word = next(words, "")
     if word == "EXPLAIN":
-        word = next((word for word in words if word in _TRIGGER_DETECTION_TOKENS), "")
+        word = next((word for word in words if word in _TOKENS_TO_DETECT_TRIGGER), "")
     return word == "CREATE" and next((word for word in words if word not in _TEMP_KEYWORDS), "") == "TRIGGER"

@@ -20,7 +20,7 @@ _MAX_INTEGER: Final = (1 << 63) - 1
 _MAX_CACHED_VALUE_BYTES: Final = 64 << 10
 _ALWAYS_VALID_TYPES: Final = frozenset({float, bool, type(None)})
 _STRING_AND_BLOB_TYPES: Final = (str, bytes)
-_BULK_CHECKED_TYPES: Final = _ALWAYS_VALID_TYPES | {int, str}
+_TYPES_VALIDATED_IN_BULK: Final = _ALWAYS_VALID_TYPES | {int, str}
 
 
 def validate_query(query: Query) -> None:
@@ -85,7 +85,7 @@ def _check_parameter_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -
     values = list(chain.from_iterable(rows))
     numbers = [one for one in values if isinstance(one, int)]
     text = "".join([one for one in values if isinstance(one, str)])
-    is_usual = _BULK_CHECKED_TYPES.issuperset(map(type, values)) and text.isascii() and "\0" not in text
+    is_usual = _TYPES_VALIDATED_IN_BULK.issuperset(map(type, values)) and text.isascii() and "\0" not in text
     is_usual = is_usual and len(text) <= limits.VALUE_BYTES and max(map(len, rows)) <= limits.PARAMETERS
     if is_usual and min(numbers, default=0) >= _MIN_INTEGER and max(numbers, default=0) <= _MAX_INTEGER:
         return

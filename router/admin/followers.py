@@ -51,7 +51,8 @@ def rebalance(progress: DatabaseProgressCallback | None = None) -> dict[str, str
     Return the new members by database name. Raises as `replace_follower` does.
     """
     for follower in background.run(
-        process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).expand_to_more_nodes(), seconds=None
+        process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).expand_followers_to_more_nodes(),
+        seconds=None,
     ):
         background.run(
             process.peers.call(follower, "endpoint", seconds=limits.ACTOR_START_TIMEOUT_SECONDS), seconds=None
@@ -117,14 +118,14 @@ async def _databases_of_follower(follower: str) -> list[str]:
     if follower not in overview.actors and follower not in await backends.ray_backend().follower_names():
         raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
     entries = await list_databases(process.peers.call, seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
-    affected = [one for one in entries if not one.is_hibernating or _is_member(one, follower)]
+    affected = [one for one in entries if not one.is_hibernating or _is_follower_of_database(one, follower)]
     return [
         REGISTRY_DATABASE,
         *(one.name for one in affected if one.members),
     ]  # the others are still being created
 
 
-def _is_member(entry: DatabaseEntry, follower: str) -> bool:
+def _is_follower_of_database(entry: DatabaseEntry, follower: str) -> bool:
     return entry.members is not None and any(one.follower == follower for one in entry.members.all_members)
 
 

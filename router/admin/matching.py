@@ -27,7 +27,7 @@ It is longer than a failover, and than the restart of a host actor that is full 
 RETRY_BACKOFF: Final = Backoff(0.1, 5.0)
 
 
-def is_pattern(text: str) -> bool:
+def is_glob_pattern(text: str) -> bool:
     """Return whether the text has a GLOB wildcard. A database name never has one."""
     return any(character in text for character in "*?[")
 

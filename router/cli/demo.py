@@ -55,7 +55,12 @@ class DemoClient:
     """A demo client that writes in one region and reads each write in that region and in another."""
 
     def __init__(self, number: int, here: AsyncDatabase, there: AsyncDatabase, tally: DemoCounts) -> None:
-        self.client_id, self.here, self.other_region_database, self.counts = number, here, there, tally
+        self.client_id, self.home_region_database, self.other_region_database, self.demo_statistics = (
+            number,
+            here,
+            there,
+            tally,
+        )
 
     async def run(self, until: float) -> None:
         """Write rows and read them back in both regions until the monotonic time `until`."""
@@ -65,11 +70,11 @@ class DemoClient:
             try:
                 await self._write_and_read(n)
             except Error as error:
-                self.counts.errors[str(error)] += 1
+                self.demo_statistics.errors[str(error)] += 1
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
 
     async def _write_and_read(self, n: int) -> None:
-        tally, session = self.counts, self.here.with_session()
+        tally, session = self.demo_statistics, self.home_region_database.with_session()
         await self._insert_row(session, n)
         tally.completed_writes += 1
         fresh, marked = (
@@ -82,21 +87,31 @@ class DemoClient:
         tally.stale_reads_with_bookmark += not await self._is_row_visible(
             self.other_region_database, marked, n
         )
-        tally.stale_reads_of_own_writes += not await self._is_row_visible(self.here, session, n)
+        tally.stale_reads_of_own_writes += not await self._is_row_visible(
+            self.home_region_database, session, n
+        )
 
     async def _insert_row(self, session: AsyncSession, n: int) -> None:
         began = time.perf_counter()
-        statement = session.prepare(INSERT_ROW_SQL).bind(self.here.region, self.client_id, n, time.time())
+        statement = session.prepare(INSERT_ROW_SQL).bind(
+            self.home_region_database.region, self.client_id, n, time.time()
+        )
         result = await statement.run()
-        self.counts.write_latencies_ms[self.here.region].append(1000 * (time.perf_counter() - began))
-        self.counts.count_served_query(self.here.region, result.meta)
+        self.demo_statistics.write_latencies_ms[self.home_region_database.region].append(
+            1000 * (time.perf_counter() - began)
+        )
+        self.demo_statistics.count_served_query(self.home_region_database.region, result.meta)
 
     async def _is_row_visible(self, database: AsyncDatabase, session: AsyncSession, n: int) -> bool:
         began = time.perf_counter()
-        result = await session.prepare(FIND_ROW_SQL).bind(self.here.region, self.client_id, n).all()
-        self.counts.read_latencies_ms[database.region].append(1000 * (time.perf_counter() - began))
-        self.counts.reads_by_replicas += not result.meta.served_by_primary
-        self.counts.count_served_query(database.region, result.meta)
+        result = (
+            await session.prepare(FIND_ROW_SQL)
+            .bind(self.home_region_database.region, self.client_id, n)
+            .all()
+        )
+        self.demo_statistics.read_latencies_ms[database.region].append(1000 * (time.perf_counter() - began))
+        self.demo_statistics.reads_by_replicas += not result.meta.served_by_primary
+        self.demo_statistics.count_served_query(database.region, result.meta)
         return result.results[0]["seen"] == 1
 
 

@@ -33,7 +33,7 @@ from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router.admin.followers import rebalance, recover, replace_follower
 from raylite.router.cli.migrations import migrations
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.progress import reserve_stdout, step_spinner, transfer_progress
+from raylite.router.cli.printing.progress import reserve_stdout_for_results, step_spinner, transfer_progress
 from raylite.router.client import api
 from raylite.router.client.admin import fetch_actor_statuses
 from raylite.router.client.database import DatabaseInfo, running_actors
@@ -98,9 +98,9 @@ class CliSession:
 
     @classmethod
     @contextmanager
-    def joined(cls, data_dir: Path | None) -> Generator[CliSession]:
+    def join_system(cls, data_dir: Path | None) -> Generator[CliSession]:
         """Join the running system of this data directory. Raise `Unreachable` if none is running."""
-        with reserve_stdout():
+        with reserve_stdout_for_results():
             with step_spinner("Connecting to raylite"):
                 api.join_running_system(data_dir)
             try:
@@ -304,7 +304,7 @@ class CliSession:
             overview.followers_share_nodes,
             changed,
             overview.hosted_database_count,
-            nodes=await run_head_request(nodes.report_held_nodes) if on_ray else NodeReport(),
+            nodes=await run_head_request(nodes.report_nodes_in_use) if on_ray else NodeReport(),
             starting=_starting_replicas(missing, homes),
             drains=overview.drains,
             head=await run_head_request(head_status.read_head_status) if on_ray else None,
@@ -315,7 +315,7 @@ class CliSession:
         found = await self._fetch_system_status()
         hosts = [one.actor for one in found.actors if one.role == "host"]
         asked = [
-            make_actor_proxy(Host, ray_calls.call, one, limits.STATUS_TIMEOUT_SECONDS).busiest_actor_statuses(
+            make_actor_proxy(Host, ray_calls.call, one, limits.STATUS_TIMEOUT_SECONDS).busiest_guest_statuses(
                 pattern, names
             )
             for one in hosts

@@ -19,7 +19,7 @@ from raylite.router.cli.printing.rendering import display_value, json_value
 from raylite.router.client.moments import format_time_us
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Row
-from raylite.router.features.feed.filter import NOW_CURSOR, TableFilter
+from raylite.router.features.feed.filter import END_OF_FEED_CURSOR, TableFilter
 from raylite.router.features.feed.reader import Change
 
 _CLOSED_PIPE_CHECK_SECONDS: Final = 1.0
@@ -37,14 +37,14 @@ def print_changes(
         recorded = {casefold_table_name(name) for name in info.tables}
         for name in (one for one in tables if casefold_table_name(one) not in recorded):
             output.print_note(f"The feed does not record the table {name!r} now. Add --enable to record it.")
-    if after == NOW_CURSOR:
+    if after == END_OF_FEED_CURSOR:
         after = printed = info.cursor or ""
     feed = session.changes(
         after or None, follow=follow, idle_timeout=_CLOSED_PIPE_CHECK_SECONDS if follow else None
     )
     try:
         while not _is_pipe_reader_gone(file) and ((change := next(feed, None)) is not None or follow):
-            for passed in chosen.apply([] if change is None else [change]):
+            for passed in chosen.filter_changes([] if change is None else [change]):
                 print(line(passed), file=file, flush=True)
             printed = chosen.cursor or printed
     except BrokenPipeError:

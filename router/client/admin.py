@@ -71,7 +71,7 @@ class DatabaseAdmin:
             registry = await self._registry_stub()
             await registry.set_placement(self._name, mode.value, self._database_id)
 
-    async def moment(self, time_us: int) -> str:
+    async def bookmark_at_time(self, time_us: int) -> str:
         """Ask the primary for the bookmark of the database's state at a Unix time in microseconds."""
         return await self._call_primary(lambda primary: primary.bookmark_at_time(self._database_id, time_us))
 

@@ -35,12 +35,12 @@ from raylite.router.client.statements import AsyncPast, AsyncStatement, run_batc
 from raylite.router.execution.askers import PrimaryAsker
 from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
-from raylite.router.execution.results import Result, TimedAnswer, results_of
+from raylite.router.execution.results import Result, TimedResponse, results_from_response
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.features.feed.settings import alter_feed, build_retention_alteration, validate_table_names
+from raylite.router.features.feed.settings import alter_feed, build_retention_change, validate_table_names
 from raylite.router.features.files import loading
 from raylite.router.features.files.tables.formats import choose_export_format
-from raylite.router.features.files.tables.options import Loaded, ReadOptions
+from raylite.router.features.files.tables.options import Loaded, TableLoadOptions
 from raylite.router.features.files.transfer.common import Exported, ImportedFile, ProgressCallback, Step
 from raylite.router.features.files.transfer.exporting import Exporter
 from raylite.router.features.files.transfer.formats import DumpSelection, choose_database_export_format
@@ -105,7 +105,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     async def exec(self, sql: str, *, timeout: float | None = None) -> list[Result]:
         """Run an SQL script on the primary, committing each statement separately. See `Database.exec`."""
         asked = await run_script(self, sql, timeout)
-        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
+        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> AsyncSession:
         """Create a session that reads from the nearest replica and sees its own writes.
@@ -165,7 +165,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         return await self._desk.fork(name, bookmark, mode)
 
     async def _bookmark_at(self, moment: Moment) -> str:
-        return parse_bookmark_or_none(moment) or await self._desk.moment(parse_past_time_us(moment))
+        return parse_bookmark_or_none(moment) or await self._desk.bookmark_at_time(parse_past_time_us(moment))
 
     async def verify(self) -> Verified:
         """Compare the live database with a copy that is rebuilt from cold storage. See `Database.verify`."""
@@ -249,7 +249,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         timeout: float | None = None,
     ) -> Loaded:
         """Load a file, a data frame or Arrow data into a table in one transaction. See `Database.load`."""
-        options = ReadOptions(
+        options = TableLoadOptions(
             kind, dict(types or {}), encoding, delimiter, decimal, header, skip_lines, quotes, key, sheet
         )
         return await loading.load_table(self._asker, table, source, options, progress, timeout)
@@ -274,7 +274,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         timeout: float | None = None,
     ) -> None:
         """Limit the age and the size of the change feed. See `Database.set_change_retention`."""
-        await alter_feed(self._asker, build_retention_alteration(keep_seconds, keep_bytes), timeout)
+        await alter_feed(self._asker, build_retention_change(keep_seconds, keep_bytes), timeout)
 
     async def create_vector_index(
         self,
@@ -316,7 +316,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         await self._desk.set_placement(PlacementMode.parse(placement))
 
 
-async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedAnswer:
+async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedResponse:
     """Run a script as `exec` does, and return the raw answer. Not part of the public API."""
     return await database._asker.run_query(
         Mode.SCRIPT, (build_validated_statement(Mode.SCRIPT, sql),), timeout
@@ -329,13 +329,13 @@ async def run_file(
     *,
     progress: ProgressCallback | None = None,
     timeout: float | None = None,
-) -> tuple[TimedAnswer, ImportCommitted]:
+) -> tuple[TimedResponse, ImportCommitted]:
     """Run a SQL file as `import_file` does. Return its results and its totals. Not part of the public API."""
     clock = asyncio.get_running_loop().time
     began = clock()
     found = await database._importer(progress, timeout).execute(path)
     answer = Answer(found.results, found.bookmark, found.served_by, found.region, primary=True, wrote=True)
-    return TimedAnswer(answer, 1, 1000 * (clock() - began)), found
+    return TimedResponse(answer, 1, 1000 * (clock() - began)), found
 
 
 def _ignore_progress(step: Step) -> None:
@@ -400,7 +400,7 @@ class AdminOperations(Protocol):
         """Record whether the database should run in dedicated actors or in shared hosts."""
         ...
 
-    async def moment(self, time_us: int) -> str:
+    async def bookmark_at_time(self, time_us: int) -> str:
         """Return the bookmark of the last write at or before a Unix time in microseconds."""
         ...
 

@@ -18,7 +18,7 @@ from raylite.policies.errors import (
 from raylite.policies.query import Answer, Mode, Statement
 from raylite.router.client.deprecated import translate_answer_arguments
 from raylite.router.client.statements import AsyncQueries, AsyncStatement, run_batch
-from raylite.router.execution.askers import Asker
+from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.parameters import build_validated_statement, validate_batch_size
 from raylite.router.execution.results import Result
 from raylite.router.execution.session_order import SessionAsker
@@ -84,7 +84,7 @@ class AsyncSession(AsyncDatabaseOrSession):
         return f"<session on {router.name} from {router.region}{f' at {seen}' if seen else ''}>"
 
     @property
-    def asker(self) -> Asker:
+    def asker(self) -> QueryExecutor:
         """Internal: the object that runs the queries."""
         return self._asker
 

@@ -10,7 +10,7 @@ from typing import overload
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import InternalSqlText, Mode, Value
 from raylite.policies.query import Statement as SqlStatement
-from raylite.router.execution.askers import Asker, PrimaryAsker
+from raylite.router.execution.askers import PrimaryAsker, QueryExecutor
 from raylite.router.execution.conversion import Bindable, type_name
 from raylite.router.execution.cursors import AsyncRowStream, open_row_stream, with_cursor_request
 from raylite.router.execution.parameters import (
@@ -25,11 +25,11 @@ from raylite.router.execution.parameters import (
 from raylite.router.execution.results import (
     Result,
     Row,
-    TimedAnswer,
-    as_lists,
+    TimedResponse,
     empty_result,
     first_row_or_value,
-    results_of,
+    results_from_response,
+    rows_as_lists,
 )
 from raylite.router.features.live.queries import AsyncLiveQuery
 from raylite.router.features.vectors.search import build_search_statement, translating_search_errors
@@ -39,14 +39,14 @@ from raylite.router.query.write import WritePermit
 class AsyncStatement:
     """The asyncio version of `Statement`: an immutable SQL statement with its bound values."""
 
-    def __init__(self, asker: Asker, text: SqlStatement) -> None:
+    def __init__(self, asker: QueryExecutor, text: SqlStatement) -> None:
         self._asker, self._text = asker, text
 
     def __repr__(self) -> str:
         return f"<statement {self.sql[:60]!r} with {len(self.params)} parameters>"
 
     @property
-    def asker(self) -> Asker:
+    def asker(self) -> QueryExecutor:
         """Internal: the object that runs the queries."""
         return self._asker
 
@@ -73,7 +73,7 @@ class AsyncStatement:
         `run` is another name for `all`.
         """
         asked = await self.ask(timeout)
-        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     run = all
     """Run the statement and return its result. This is another name for `all`, usual for writes."""
@@ -84,7 +84,7 @@ class AsyncStatement:
         if not text.rows:
             return empty_result()
         asked = await self._asker.run_query(Mode.MANY, (text,), timeout)
-        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     @overload
     async def first(self, column: None = None, *, timeout: float | None = None) -> Row | None: ...
@@ -96,7 +96,7 @@ class AsyncStatement:
 
     async def raw(self, *, column_names: bool = False, timeout: float | None = None) -> list[list[Value]]:
         """Run the statement and return each row as a list. See `Statement.raw`."""
-        return as_lists((await self.ask(timeout)).answer.results[0], column_names=column_names)
+        return rows_as_lists((await self.ask(timeout)).answer.results[0], column_names=column_names)
 
     async def stream(self, *, timeout: float | None = None) -> AsyncRowStream:
         """Run the statement and return its rows in batches. See `Statement.stream`."""
@@ -119,11 +119,11 @@ class AsyncStatement:
             )
         return self._text
 
-    def read(self, seconds: float) -> TimedAnswer | None:
+    def read(self, seconds: float) -> TimedResponse | None:
         """Internal: try to run a read on the calling thread within `seconds`. Return None if it needs an event loop."""
         return self._asker.try_read_on_calling_thread(Mode.RUN, (self._text,), seconds)
 
-    async def ask(self, seconds: float | None, permit: WritePermit | None = None) -> TimedAnswer:
+    async def ask(self, seconds: float | None, permit: WritePermit | None = None) -> TimedResponse:
         """Internal: run the statement and return the raw response."""
         return await self._asker.run_query(Mode.RUN, (self._text,), seconds, permit)
 
@@ -131,7 +131,7 @@ class AsyncStatement:
 class AsyncQueries:
     """The base class of the objects that run SQL from asyncio code."""
 
-    _asker: Asker
+    _asker: QueryExecutor
 
     async def execute(self, sql: str, params: Parameters = (), *, timeout: float | None = None) -> Result:
         """Run one statement and return its result. See `Database.execute`."""
@@ -182,7 +182,7 @@ class AsyncPast(AsyncQueries):
         return f"<past state of {self._asker.router.name} at {self.bookmark}>"
 
     @property
-    def asker(self) -> Asker:
+    def asker(self) -> QueryExecutor:
         """Internal: the object that runs the queries."""
         return self._asker
 
@@ -198,7 +198,7 @@ class AsyncPast(AsyncQueries):
 
 
 async def run_batch(
-    asker: Asker,
+    asker: QueryExecutor,
     statements: Iterable[AsyncStatement | str],
     seconds: float | None,
     permit: WritePermit | None = None,
@@ -208,10 +208,10 @@ async def run_batch(
         [_to_wire_statement(one, asker) for one in validate_statement_iterable(statements)]
     )
     asked = await asker.run_query(Mode.BATCH, texts, seconds, permit)
-    return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
+    return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)
 
 
-def _to_wire_statement(statement: object, asker: Asker) -> SqlStatement:
+def _to_wire_statement(statement: object, asker: QueryExecutor) -> SqlStatement:
     if isinstance(statement, AsyncStatement):
         return statement.text_for(asker.database_id)
     if isinstance(statement, str):

@@ -20,7 +20,7 @@ from raylite.router.dbapi import errors
 from raylite.router.dbapi.parameters import Parameters, to_positional_values
 from raylite.router.execution.parameters import build_executemany_statement
 
-_ROW_NUMBER_PATTERN: Final = re.compile(r"\Arow (\d+): ")
+_ERROR_ROW_NUMBER_PATTERN: Final = re.compile(r"\Arow (\d+): ")
 _STATEMENT_DECODER: Final = msgspec.msgpack.Decoder(Statement)
 
 
@@ -47,10 +47,10 @@ def split_into_chunks(
         size += _row_size_bytes(row)
         is_full = size >= limits.MANY_CHUNK_BYTES or len(chunk) >= limits.MANY_ROWS
         if is_full or (is_slow and is_waited_for() and boottime() >= due):
-            yield _build_chunk_statement(sql, chunk, done)
+            yield _build_executemany_chunk(sql, chunk, done)
             chunk, done, size, due = [], done + len(chunk), 0, boottime() + limits.EXECUTEMANY_FLUSH_SECONDS
     if chunk:
-        yield _build_chunk_statement(sql, chunk, done)
+        yield _build_executemany_chunk(sql, chunk, done)
 
 
 @contextmanager
@@ -88,17 +88,19 @@ def prefetch_chunks(
 
 
 @contextmanager
-def offset_row_numbers(done: int) -> Generator[None]:
+def offset_row_numbers_in_errors(done: int) -> Generator[None]:
     """Add `done`, the number of rows in earlier chunks, to the row number of an error raised in the `with` block."""
     try:
         yield
     except errors.Error as error:
-        error.message = _ROW_NUMBER_PATTERN.sub(lambda found: f"row {done + int(found[1])}: ", error.message)
+        error.message = _ERROR_ROW_NUMBER_PATTERN.sub(
+            lambda found: f"row {done + int(found[1])}: ", error.message
+        )
         error.args = (error.message, *error.args[1:])
         raise
 
 
-def report_applied_rows(error: errors.Error, done: int) -> None:
+def add_applied_rows_to_error(error: errors.Error, done: int) -> None:
     """Add to an `executemany` error that the changes of the first `done` rows remain in the open transaction.
 
     The error is left unchanged if the transaction was rolled back.
@@ -112,8 +114,8 @@ def report_applied_rows(error: errors.Error, done: int) -> None:
     error.args = (error.message, error.sqlite_errorcode, True)
 
 
-def _build_chunk_statement(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:
-    with offset_row_numbers(done), errors.translating_errors():
+def _build_executemany_chunk(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:
+    with offset_row_numbers_in_errors(done), errors.translating_errors():
         return build_executemany_statement(sql, chunk)
 
 

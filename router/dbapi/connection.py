@@ -23,14 +23,14 @@ from raylite.policies.sql.tokens import first_word, is_empty_sql, statement_keyw
 from raylite.router.client.sync import Session, Transaction
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.chunks import (
-    offset_row_numbers,
+    add_applied_rows_to_error,
+    offset_row_numbers_in_errors,
     prefetch_chunks,
-    report_applied_rows,
     split_into_chunks,
 )
 from raylite.router.dbapi.control import (
     check_single_control_statement,
-    leading_words,
+    leading_sql_words,
     normalize_isolation_level,
     savepoint_name,
 )
@@ -57,7 +57,7 @@ _MIN_TIMEOUT_SECONDS: Final = 1.0
 _COMMIT_FAILED_MESSAGE: Final = (
     "the previous commit raised an error, so this call was not run. Call rollback() to continue"
 )
-_BUILT_IN_FUNCTIONS: Final = frozenset(("regexp", "percentile", "uuid4"))
+_BUILT_IN_SQL_FUNCTIONS: Final = frozenset(("regexp", "percentile", "uuid4"))
 """SQL functions that raylite provides, and that programs often register because many SQLite builds lack them."""
 _WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
 """The first keywords of the statements that implicitly begin a transaction, as in `sqlite3`."""
@@ -93,8 +93,8 @@ class Cursor(NotJsonEncodable):
         "_closed",
         "_has_raw_text",
         "_next_row_index",
-        "_remaining_batches",
         "_rows",
+        "_server_cursor_reader",
         "arraysize",
         "connection",
         "description",
@@ -109,7 +109,7 @@ class Cursor(NotJsonEncodable):
         self._closed = False
         self._rows: RowBatch = []
         self._next_row_index: int = 0
-        self._remaining_batches: ServerCursorReader | None = None
+        self._server_cursor_reader: ServerCursorReader | None = None
         self._reset_result()
         if rows is not None:
             self._set_result(sql, rows, wrote=rows.meta.changed_db or not rows.columns)
@@ -131,8 +131,8 @@ class Cursor(NotJsonEncodable):
             and connection.text_factory is str
         ):
             connection.check_open()  # the usual case needs no list and no conversion
-            if self._remaining_batches is not None:
-                self._remaining_batches.keep_cursor_alive()
+            if self._server_cursor_reader is not None:
+                self._server_cursor_reader.keep_cursor_alive()
             self._next_row_index = index + 1
             return self._rows[index]
         found = self.fetchmany(1)
@@ -167,7 +167,7 @@ class Cursor(NotJsonEncodable):
             ```
         """
         self._prepare_for_execute()
-        rows, wrote, self._remaining_batches = self.connection.run_one(sql, parameters)
+        rows, wrote, self._server_cursor_reader = self.connection.run_one(sql, parameters)
         self._set_result(sql, rows, wrote=wrote)
         return self
 
@@ -233,7 +233,7 @@ class Cursor(NotJsonEncodable):
         self.connection.check_open()
         if self._closed:
             raise errors.ProgrammingError("cannot fetch rows, because the cursor is closed")
-        if self._remaining_batches is not None:
+        if self._server_cursor_reader is not None:
             self._buffer_rows(count)
         found = self._rows[self._next_row_index : None if count is None else self._next_row_index + count]
         self._next_row_index += len(found)
@@ -244,20 +244,20 @@ class Cursor(NotJsonEncodable):
 
     def _buffer_rows(self, count: int | None) -> None:
         """Fetch batches until `count` unread rows are in memory, or all rows for None."""
-        while self._remaining_batches is not None and (
+        while self._server_cursor_reader is not None and (
             count is None or len(self._rows) - self._next_row_index < count
         ):
             del self._rows[: self._next_row_index]
             self._next_row_index = 0
             try:
-                self._rows += self.connection.next_batch(self._remaining_batches)
+                self._rows += self.connection.next_batch(self._server_cursor_reader)
             except BaseException:  # after an interrupt, the batch may be lost, so later fetches must fail
-                self._remaining_batches.close()
+                self._server_cursor_reader.close()
                 raise
-            if self._remaining_batches.is_complete:
-                self._remaining_batches = None
-        if self._remaining_batches is not None:
-            self._remaining_batches.keep_cursor_alive()
+            if self._server_cursor_reader.is_complete:
+                self._server_cursor_reader = None
+        if self._server_cursor_reader is not None:
+            self._server_cursor_reader.keep_cursor_alive()
 
     def close(self) -> None:
         """Close the cursor and release its rows. `description`, `rowcount` and `lastrowid` keep their values."""
@@ -293,9 +293,9 @@ class Cursor(NotJsonEncodable):
         self._discard_rows()
 
     def _discard_rows(self) -> None:
-        if self._remaining_batches is not None:
-            self._remaining_batches.close()
-        self._rows, self._next_row_index, self._remaining_batches = [], 0, None
+        if self._server_cursor_reader is not None:
+            self._server_cursor_reader.close()
+        self._rows, self._next_row_index, self._server_cursor_reader = [], 0, None
 
     def _set_result(self, sql: str, rows: Rows, *, wrote: bool) -> None:
         self._rows = rows.rows
@@ -348,9 +348,9 @@ class Connection:
         "_closed",
         "_commit_error",
         "_commit_lock",
-        "_handled_unknown_write_count",
         "_isolation_level",
-        "_latest_request_marker",
+        "_last_seen_unknown_outcome_count",
+        "_last_transaction_request_token",
         "_pragma_settings",
         "_row_factory",
         "_savepoints",
@@ -377,13 +377,13 @@ class Connection:
         self.timeout, self.total_changes = max(resolve_timeout(session, timeout), _MIN_TIMEOUT_SECONDS), 0
         self.text_factory: Callable[[bytes], Any] = str
         self._session, self._shared_bookmark = session, seen or Seen()
-        self._handled_unknown_write_count = 0
+        self._last_seen_unknown_outcome_count = 0
         self._closed = False
         self._commit_error: BaseException | None = None
         self.is_current = False
         self._pragma_settings = PragmaSettings()
         self._server_cursors: weakref.WeakSet[ServerCursorReader] = weakref.WeakSet()
-        self._latest_request_marker: object = None
+        self._last_transaction_request_token: object = None
         self._transaction: Transaction | None = None
         self._transaction_lock, self._commit_lock = threading.RLock(), threading.RLock()
         self._uncommitted_writes = UncommittedWrites()
@@ -588,7 +588,7 @@ class Connection:
             for later in [*self._server_cursors]:
                 later.close()
         if discards_writes:
-            self._uncommitted_writes.warn()
+            self._uncommitted_writes.warn_discarded_writes()
 
     def iterdump(self, **options: Any) -> Iterator[str]:
         """Return an iterator over SQL statements that recreate the database, exactly as in `sqlite3`.
@@ -627,7 +627,7 @@ class Connection:
         Raises:
             NotSupportedError: `name` is not one of the accepted names.
         """
-        if name.lower() not in _BUILT_IN_FUNCTIONS:
+        if name.lower() not in _BUILT_IN_SQL_FUNCTIONS:
             self._raise_not_supported()
 
     def _raise_not_supported(self, *_: Any, **__: Any) -> NoReturn:
@@ -653,7 +653,7 @@ class Connection:
             text = build_validated_statement(Mode.RUN, sql, to_positional_values(sql, parameters))
         if is_empty_sql(sql):
             return build_client_side_result(), False, None
-        words = leading_words(sql)
+        words = leading_sql_words(sql)
         rows = self._run_transaction_control(text, words) or self._run_pragma(sql)
         if rows is not None:
             return rows, False, None
@@ -709,12 +709,12 @@ class Connection:
         try:
             for text in texts:
                 self.check_open()
-                with offset_row_numbers(done):
+                with offset_row_numbers_in_errors(done):
                     changes += self._run_statements([text], Mode.MANY, word).results[0].meta.own_changes
                 done += len(text.rows)
         except errors.Error as error:
             if done and keeps_earlier and self._transaction is not None:
-                report_applied_rows(error, done)
+                add_applied_rows_to_error(error, done)
             raise
         return changes
 
@@ -786,7 +786,7 @@ class Connection:
                 self._commit_open_transaction(end)
             return
         with self._transaction_lock:
-            if since is not None and self._latest_request_marker is not since:
+            if since is not None and self._last_transaction_request_token is not since:
                 return
             transaction, self._commit_error = self._detach_transaction(), None
         if transaction is not None:
@@ -818,7 +818,7 @@ class Connection:
         This applies only to a connection that was opened with `consistency="first-primary"`.
         """
         if self.is_current:
-            self._handled_unknown_write_count = -1
+            self._last_seen_unknown_outcome_count = -1
 
     @contextmanager
     def _updating_shared_bookmark(self) -> Generator[None]:
@@ -906,13 +906,13 @@ class Connection:
         with self._updating_shared_bookmark():
             if seen > self.bookmark:
                 self._session.see(seen)
-            if unsure != self._handled_unknown_write_count:
+            if unsure != self._last_seen_unknown_outcome_count:
                 self._session.see(FIRST_PRIMARY)
             if alone and (not self._pragma_settings.override_sql_by_pragma or word in ("SELECT", "VACUUM")):
                 answer = self._session.answer(texts, mode=mode, timeout=self.timeout)
             else:
                 answer = self._run_in_transaction(texts, mode, word)
-        self._handled_unknown_write_count = unsure
+        self._last_seen_unknown_outcome_count = unsure
         self.total_changes += sum(one.meta.changes for one in answer.results)
         return answer
 
@@ -929,7 +929,7 @@ class Connection:
                 transaction = self._session.transaction()
             if not is_own:
                 self._transaction = transaction
-            self._latest_request_marker = mine = object()
+            self._last_transaction_request_token = mine = object()
             settings = [*self._pragma_settings.override_sql_by_pragma.values()] if is_new else []
         try:
             for text in settings:

@@ -24,7 +24,7 @@ _SAVEPOINT_PATTERN: Final = re.compile(
 )
 
 
-def leading_words(sql: str) -> list[str]:
+def leading_sql_words(sql: str) -> list[str]:
     """Return the first four words of an SQL statement in upper case, with "" for each missing word."""
     found = _LEADING_WORDS_PATTERN.match(sql)
     assert found is not None, "the pattern matches the empty string"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from raylite.actors.sqlite.pragmas import (
-    DEFER_FOREIGN_KEYS,
-    FOREIGN_KEYS,
+    DEFER_FOREIGN_KEYS_PRAGMA,
+    FOREIGN_KEYS_PRAGMA,
     Pragma,
     is_pragma_value_on,
     parse_pragma,
@@ -31,7 +31,7 @@ _BOOLEAN_PRAGMAS: Final = (
     "recursive_triggers",
     "legacy_alter_table",
     "ignore_check_constraints",
-    DEFER_FOREIGN_KEYS,
+    DEFER_FOREIGN_KEYS_PRAGMA,
 )
 """The boolean PRAGMAs that a connection can turn on for its own transactions. They are off by default."""
 _EMPTY_STATEMENT_META: Final = StatementMeta(0.0, 0, 0, False, 0, 0, 0)
@@ -57,16 +57,16 @@ class PragmaSettings:
             return build_client_side_result()
         if name == "database_list":  # the server's path is of no use to a client
             return Rows(("seq", "name", "file"), [(0, "main", "")], _EMPTY_STATEMENT_META)
-        if name == FOREIGN_KEYS:
+        if name == FOREIGN_KEYS_PRAGMA:
             if value is None:
                 return build_client_side_result(name, int(name not in self.override_sql_by_pragma))
             if not in_transaction:  # SQLite ignores it in a transaction
-                self._set_override(name, "" if is_pragma_value_on(value) else f"PRAGMA {name}=OFF")
+                self._set_pragma_override(name, "" if is_pragma_value_on(value) else f"PRAGMA {name}=OFF")
             return build_client_side_result()
         if name in _BOOLEAN_PRAGMAS:
             if value is None:
                 return build_client_side_result(name, int(name in self.override_sql_by_pragma))
-            self._set_override(name, f"PRAGMA {name} = ON" if is_pragma_value_on(value) else "")
+            self._set_pragma_override(name, f"PRAGMA {name} = ON" if is_pragma_value_on(value) else "")
             return None if in_transaction else build_client_side_result()
         if name not in _FIXED_PRAGMA_VALUES:
             return None
@@ -80,7 +80,7 @@ class PragmaSettings:
         """Raise `NotSupportedError` if the statement would have to turn foreign keys off inside a batch."""
         name, value = parse_if_pragma(sql) or ("", None)
         if (
-            name == FOREIGN_KEYS
+            name == FOREIGN_KEYS_PRAGMA
             and value is not None
             and not is_pragma_value_on(value)
             and name not in self.override_sql_by_pragma
@@ -92,12 +92,12 @@ class PragmaSettings:
 
     def on_transaction_end(self) -> None:
         """Reset `defer_foreign_keys`, as SQLite does at the end of a transaction."""
-        self.override_sql_by_pragma.pop(DEFER_FOREIGN_KEYS, None)
+        self.override_sql_by_pragma.pop(DEFER_FOREIGN_KEYS_PRAGMA, None)
 
-    def _set_override(self, name: str, sql: str) -> None:
+    def _set_pragma_override(self, name: str, sql: str) -> None:
         """Store the SQL that applies a changed PRAGMA at the start of each transaction. An empty `sql` removes it."""
         changed = {**self.override_sql_by_pragma, name: sql}
-        names = sorted(changed, key=lambda one: one != FOREIGN_KEYS)
+        names = sorted(changed, key=lambda one: one != FOREIGN_KEYS_PRAGMA)
         self.override_sql_by_pragma = {one: changed[one] for one in names if changed[one]}
 
 

@@ -204,7 +204,7 @@ class _AsyncCursor(dbapi.Cursor):
 
     async def _async_soft_close(self) -> None:
         """Fetch all rows, because SQLAlchemy reads them outside its greenlet, where waiting would block the loop."""
-        if self._remaining_batches is not None:
+        if self._server_cursor_reader is not None:
             await util.greenlet_spawn(self._buffer_rows, None)
 
 

@@ -37,7 +37,7 @@ class UncommittedWrites:
         if self._warning_finalizer is not None:
             self._warning_finalizer.detach()
 
-    def warn(self) -> None:
+    def warn_discarded_writes(self) -> None:
         """Emit an `UncommittedWritesWarning` now."""
         _warn_discarded_writes(self._connect_call_location, os.getpid())
 

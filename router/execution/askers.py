@@ -1,4 +1,4 @@
-"""The `Asker` interface, through which a handle runs its queries, and its implementation outside a session."""
+"""The `QueryExecutor` interface, through which a handle runs its queries, and its implementation outside a session."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from raylite.policies.config import Config
 from raylite.policies.query import InternalSqlText, Mode, Query, Statement, Value
 from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.router.execution.results import (
-    TimedAnswer,
-    answer_or_raise,
+    TimedResponse,
+    unwrap_reply,
 )
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
 
 
-class Asker(Protocol):
+class QueryExecutor(Protocol):
     """The interface through which a database handle runs queries: on the primary, in a session or in a transaction."""
 
     @property
@@ -35,7 +35,7 @@ class Asker(Protocol):
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedAnswer | None:
+    ) -> TimedResponse | None:
         """Try to run a read-only query on the calling thread.
 
         Return None if it must be sent from the event loop instead.
@@ -50,7 +50,7 @@ class Asker(Protocol):
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
-    ) -> TimedAnswer:
+    ) -> TimedResponse:
         """Run a query and return its response, or raise its error.
 
         `seconds` is the timeout, or None for the default. See `Router.run_query` for `permit`.
@@ -58,8 +58,8 @@ class Asker(Protocol):
         ...
 
 
-async def select(
-    asker: Asker, sql: str, params: tuple[Value, ...], seconds: float | None
+async def run_internal_select(
+    asker: QueryExecutor, sql: str, params: tuple[Value, ...], seconds: float | None
 ) -> list[tuple[Any, ...]]:
     """Run a SELECT that raylite itself issues, not the application, and return its rows.
 
@@ -92,13 +92,16 @@ class PrimaryAsker:
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedAnswer | None:
-        """Try to run a fast read on the primary from the calling thread. See `Asker.try_read_on_calling_thread`."""
+    ) -> TimedResponse | None:
+        """Try to run a fast read on the primary from the calling thread.
+
+        See `QueryExecutor.try_read_on_calling_thread`.
+        """
         if self._at or not seconds:
             return None
         query = Query(self.database_id, mode, statements, "", seconds, primary=True, expect_read=True)
         reply = self.router.try_read_on_calling_thread(query, None, waits=True)
-        return answer_or_raise(reply) if reply else None
+        return unwrap_reply(reply) if reply else None
 
     async def run_query(
         self,
@@ -106,8 +109,8 @@ class PrimaryAsker:
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
-    ) -> TimedAnswer:
+    ) -> TimedResponse:
         """Run a query and return its response. If the caller is cancelled, a write may still take effect."""
         given = resolve_timeout_seconds(seconds, self.seconds, self.config)
         query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
-        return answer_or_raise(await self.router.run_query(query, permit))
+        return unwrap_reply(await self.router.run_query(query, permit))

@@ -19,7 +19,7 @@ from raylite.router.execution.exit_order import register_exit_handler
 import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite.actors` must come first
 
 T = TypeVar("T")
-_WAIT_SLICE_SECONDS = 0.5
+_INTERRUPT_CHECK_SECONDS = 0.5
 """The longest time that a thread blocks on a future before it wakes up, so that it can notice Ctrl-C."""
 _EXECUTOR_THREADS = min(32, (os.cpu_count() or 1) + 4)
 """The number of threads in the background loop's executor, which is the same as asyncio's default."""
@@ -124,7 +124,7 @@ def _wait_for_result(answer: Future[T], seconds: float) -> T:
         if left <= 0:
             raise OutcomeUnknown("raylite client", f"the request did not finish within {seconds:g} s")
         with contextlib.suppress(TimeoutError):  # the coroutine's own TimeoutError is raised below
-            return answer.result(min(left, _WAIT_SLICE_SECONDS))
+            return answer.result(min(left, _INTERRUPT_CHECK_SECONDS))
     return answer.result()
 
 

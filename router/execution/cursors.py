@@ -13,12 +13,12 @@ from raylite.policies import limits
 from raylite.policies.cursor import CursorBatch
 from raylite.policies.errors import CursorLost, Error, NotAllowed, OutcomeUnknown, ParameterError
 from raylite.policies.query import Answer, Mode, Rows, Statement, Value
-from raylite.router.execution.askers import Asker
+from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.background import background
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.router.execution.parameters import resolve_timeout_seconds
-from raylite.router.execution.results import Meta, TimedAnswer, results_of
-from raylite.router.query.cursor import BatchFetcher
+from raylite.router.execution.results import Meta, TimedResponse, results_from_response
+from raylite.router.query.cursor import CursorBatchFetcher
 from raylite.router.query.router import Router
 
 RowBatch = list[tuple[Value, ...]]
@@ -52,25 +52,25 @@ class ServerCursorReader:
         self, router: Router, answer: Answer, seconds: float, loop: asyncio.AbstractEventLoop
     ) -> None:
         self._database_name, self._batch_timeout_seconds, self._loop = router.name, seconds, loop
-        self._fetcher = BatchFetcher(router, answer.served_by, answer.cursor)
+        self._batch_fetcher = CursorBatchFetcher(router, answer.served_by, answer.cursor)
         self._error: Error | None = None
         self.is_complete = False
-        self._schedule_on_loop(self._fetcher.start)
+        self._schedule_on_loop(self._batch_fetcher.start)
 
     def __del__(self) -> None:
         self.close()
 
     def keep_cursor_alive(self) -> None:
         """Keep the cursor open, because the program is still reading an earlier batch."""
-        self._fetcher.was_recently_read = True
+        self._batch_fetcher.was_recently_read = True
 
     def next_batch_blocking(self) -> RowBatch:
         """Wait on the calling thread for the next batch. The router must run on the background loop."""
         self._raise_if_failed()
         try:
-            wait = self._batch_timeout_seconds + limits.BLOCKING_CALL_GRACE_SECONDS
+            wait = self._batch_timeout_seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
             return self._decode_batch(
-                background.run(self._fetcher.take_next_batch(self._batch_timeout_seconds), wait)
+                background.run(self._batch_fetcher.take_next_batch(self._batch_timeout_seconds), wait)
             )
         except BaseException as error:  # noqa: BLE001 - raised again
             self._close_and_raise(error)
@@ -79,17 +79,17 @@ class ServerCursorReader:
         """Wait for the next batch of rows, and return it."""
         self._raise_if_failed()
         try:
-            return self._decode_batch(await self._fetcher.take_next_batch(self._batch_timeout_seconds))
+            return self._decode_batch(await self._batch_fetcher.take_next_batch(self._batch_timeout_seconds))
         except BaseException as error:  # noqa: BLE001 - raised again
             self._close_and_raise(error)
 
     def close(self) -> None:
         """Close the cursor without waiting for the server. Any thread may call this."""
-        self._schedule_on_loop(self._fetcher.close)
+        self._schedule_on_loop(self._batch_fetcher.close)
 
     async def close_and_wait(self) -> None:
         """Close the server-side cursor, and wait briefly for the server to acknowledge that."""
-        await asyncio.shield(self._fetcher.close())
+        await asyncio.shield(self._batch_fetcher.close())
 
     def _raise_if_failed(self) -> None:
         if self._error is not None:
@@ -123,14 +123,14 @@ class _RowStreamBase:
     """The state that `RowStream` and `AsyncRowStream` share."""
 
     def __init__(
-        self, router: Router, asked: TimedAnswer, seconds: float, loop: asyncio.AbstractEventLoop
+        self, router: Router, asked: TimedResponse, seconds: float, loop: asyncio.AbstractEventLoop
     ) -> None:
         answer, first = asked.answer, asked.answer.results[0]
-        self._remaining_batches = ServerCursorReader(router, answer, seconds, loop) if answer.cursor else None
+        self._cursor_reader = ServerCursorReader(router, answer, seconds, loop) if answer.cursor else None
         self._first_batch, self._is_closed = first.rows, False
         empty = msgspec.structs.replace(answer, results=[Rows(first.columns, [], first.meta)])
         self.columns: tuple[str, ...] = first.columns
-        self.meta: Meta = results_of(empty, asked.round_trip_ms, asked.attempts)[0].meta
+        self.meta: Meta = results_from_response(empty, asked.round_trip_ms, asked.attempts)[0].meta
 
     def __repr__(self) -> str:
         return f"<{'closed ' if self._is_closed else ''}row stream with columns {self.columns!r}>"
@@ -153,8 +153,8 @@ class _RowStreamBase:
 
     def note_use(self) -> None:
         """Internal: keep the cursor open, because the program is still reading a batch."""
-        if self._remaining_batches is not None:
-            self._remaining_batches.keep_cursor_alive()
+        if self._cursor_reader is not None:
+            self._cursor_reader.keep_cursor_alive()
 
 
 class RowStream(_RowStreamBase, BlockingIterator):
@@ -171,9 +171,9 @@ class RowStream(_RowStreamBase, BlockingIterator):
     def __next__(self) -> RowBatch:
         if first := self._take_first_batch():
             return first
-        if self._remaining_batches is None or self._remaining_batches.is_complete:
+        if self._cursor_reader is None or self._cursor_reader.is_complete:
             raise StopIteration
-        return self._remaining_batches.next_batch_blocking()
+        return self._cursor_reader.next_batch_blocking()
 
     def rows(self) -> Iterator[tuple[Value, ...]]:
         """Return an iterator over the single rows of the remaining batches."""
@@ -183,8 +183,8 @@ class RowStream(_RowStreamBase, BlockingIterator):
     def close(self) -> None:
         """Stop the statement and discard the unread rows. Do nothing if the stream is already closed."""
         self._first_batch, self._is_closed = [], True
-        if self._remaining_batches is not None:
-            self._remaining_batches.close()
+        if self._cursor_reader is not None:
+            self._cursor_reader.close()
 
 
 class AsyncRowStream(_RowStreamBase, AsyncioIterator):
@@ -198,9 +198,9 @@ class AsyncRowStream(_RowStreamBase, AsyncioIterator):
     async def __anext__(self) -> RowBatch:
         if first := self._take_first_batch():
             return first
-        if self._remaining_batches is None or self._remaining_batches.is_complete:
+        if self._cursor_reader is None or self._cursor_reader.is_complete:
             raise StopAsyncIteration
-        return await self._remaining_batches.next_batch()
+        return await self._cursor_reader.next_batch()
 
     async def rows(self) -> AsyncIterator[tuple[Value, ...]]:
         """Return an asynchronous iterator over the single rows of the remaining batches."""
@@ -211,11 +211,13 @@ class AsyncRowStream(_RowStreamBase, AsyncioIterator):
     async def close(self) -> None:
         """Stop the statement and discard the unread rows. See `RowStream.close`."""
         self._first_batch, self._is_closed = [], True
-        if self._remaining_batches is not None:
-            await self._remaining_batches.close_and_wait()
+        if self._cursor_reader is not None:
+            await self._cursor_reader.close_and_wait()
 
 
-async def open_row_stream(asker: Asker, statement: Statement, seconds: float | None) -> AsyncRowStream:
+async def open_row_stream(
+    asker: QueryExecutor, statement: Statement, seconds: float | None
+) -> AsyncRowStream:
     """Run a statement and return its rows in batches. `seconds` limits each batch, and None means the default."""
     batch_seconds = resolve_timeout_seconds(seconds, asker.config.query_seconds, asker.config)
     asked = await asker.run_query(Mode.RUN, (with_cursor_request(statement),), seconds)

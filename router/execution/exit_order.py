@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 
 _exit_handlers, _ray_exit_handler = ExitStack(), ExitStack()
-_was_ray_imported = "ray" in sys.modules
+_was_ray_imported_before_raylite = "ray" in sys.modules
 atexit.register(_ray_exit_handler.close)
 atexit.register(_exit_handlers.close)
 
@@ -31,7 +31,7 @@ def postpone_ray_shutdown() -> None:
 
     Do nothing if Ray was imported earlier.
     """
-    if not _was_ray_imported:
+    if not _was_ray_imported_before_raylite:
         shutdown = sys.modules["ray"].shutdown
         atexit.unregister(shutdown)
         _ray_exit_handler.pop_all()

@@ -47,7 +47,7 @@ class AsyncioIterator(NotJsonEncodable):
         raise NotImplementedError
 
 
-class SingleConsumerWaiter:
+class NextItemWaiter:
     """Lets one consumer at a time wait for an iterator's next item, and lets any thread end that wait.
 
     Args:

@@ -21,10 +21,10 @@ class Record(tuple[Value, ...]):
     __slots__ = ()
     _fields: ClassVar[tuple[str, ...]] = ()
     """The column names. pandas and other libraries look for this attribute of named tuples."""
-    _positions: ClassVar[dict[str, int]] = {}
+    _index_by_column_name: ClassVar[dict[str, int]] = {}
 
     def __getitem__(self, key: Any) -> Any:
-        return tuple.__getitem__(self, self._positions[key] if isinstance(key, str) else key)
+        return tuple.__getitem__(self, self._index_by_column_name[key] if isinstance(key, str) else key)
 
     def __reduce__(self) -> tuple[Callable[..., Record], tuple[object, ...]]:
         return _record, (self._fields, tuple(self))
@@ -38,7 +38,9 @@ class Record(tuple[Value, ...]):
 def record_class(columns: tuple[str, ...]) -> type[Record]:
     """Return the class for rows with these columns. The class holds the names, so a row is as small as a tuple."""
     positions = {name: position for position, name in enumerate(columns)}
-    return type("Record", (Record,), {"__slots__": (), "_fields": columns, "_positions": positions})
+    return type(
+        "Record", (Record,), {"__slots__": (), "_fields": columns, "_index_by_column_name": positions}
+    )
 
 
 def _record(columns: tuple[str, ...], values: tuple[Value, ...]) -> Record:

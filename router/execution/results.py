@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import pyarrow
 
 Row = dict[str, Value]
-_Table = tuple[tuple[str, ...], list[tuple[Value, ...]]]
+_ColumnsAndRows = tuple[tuple[str, ...], list[tuple[Value, ...]]]
 
 
 @make_json_encodable
@@ -199,10 +199,11 @@ class Result(msgspec.Struct, frozen=True, dict=True):
         return _restored(self.results, self.meta, self.success, self._table)
 
     @cached_property
-    def _table(self) -> _Table:
+    def _table(self) -> _ColumnsAndRows:
         """The column names, and the rows as tuples.
 
-        `results_of` presets this value. For a result that was decoded from JSON, it is rebuilt from the row dicts.
+        `results_from_response` presets this value. For a result that was decoded from JSON, it is rebuilt from the row
+        dicts.
         """
         return tuple(self.results[0]) if self.results else (), [tuple(row.values()) for row in self.results]
 
@@ -211,7 +212,7 @@ class Result(msgspec.Struct, frozen=True, dict=True):
         return iter(self)
 
 
-def _restored(results: list[Row], meta: Meta, success: bool, table: _Table) -> Result:
+def _restored(results: list[Row], meta: Meta, success: bool, table: _ColumnsAndRows) -> Result:
     result = Result(results, meta, success)
     result.__dict__["_table"] = table
     return result
@@ -222,7 +223,7 @@ def empty_result() -> Result:
     return Result([], Meta("", "", False, Timings(0.0, 0.0), 0.0, 0, 0, False, 0, 0, 0, 0))
 
 
-def results_of(answer: Answer, round_trip_ms: float, attempts: int) -> list[Result]:
+def results_from_response(answer: Answer, round_trip_ms: float, attempts: int) -> list[Result]:
     """Return one `Result` for each statement of a response."""
     found: list[Result] = []
     for rows in answer.results:
@@ -238,7 +239,7 @@ def results_of(answer: Answer, round_trip_ms: float, attempts: int) -> list[Resu
     return found
 
 
-def as_lists(rows: Rows, *, column_names: bool) -> list[list[Value]]:
+def rows_as_lists(rows: Rows, *, column_names: bool) -> list[list[Value]]:
     """Return the rows as lists, optionally after a list of the column names."""
     head: list[list[Value]] = [list(rows.columns)] if column_names else []
     return head + [list(row) for row in rows.rows]
@@ -266,7 +267,7 @@ def first_row_or_value(rows: Rows, column: str | None) -> Row | Value:
     return found if column is None else found[column]
 
 
-class TimedAnswer(msgspec.Struct, frozen=True):
+class TimedResponse(msgspec.Struct, frozen=True):
     """A successful query response, with its number of attempts and its round-trip time.
 
     `attempts` is 0 for an in-process read.
@@ -277,8 +278,8 @@ class TimedAnswer(msgspec.Struct, frozen=True):
     round_trip_ms: float
 
 
-def answer_or_raise(reply: Reply) -> TimedAnswer:
+def unwrap_reply(reply: Reply) -> TimedResponse:
     """Return the successful response in a `Reply`, or raise the error that the `Reply` carries."""
     if isinstance(reply.answer, Answer):
-        return TimedAnswer(reply.answer, reply.attempts, reply.round_trip_ms)
+        return TimedResponse(reply.answer, reply.attempts, reply.round_trip_ms)
     raise error_from_failure(reply.answer)

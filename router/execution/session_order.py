@@ -25,8 +25,8 @@ from raylite.policies.sql.tokens import first_word
 from raylite.router.execution.askers import PrimaryAsker
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import (
-    TimedAnswer,
-    answer_or_raise,
+    TimedResponse,
+    unwrap_reply,
 )
 from raylite.router.execution.session_lock import SessionLock
 from raylite.router.query.ports import Reply
@@ -48,7 +48,8 @@ class SessionAsker:
         state: What the session has seen. Its bookmark never moves back.
         doubts: The in-doubt writes by idempotency key. The primary resolves them before the next query runs.
         recalls: The session's values of `last_insert_rowid()` and `changes()`. See `Query`.
-        abandoned: The reply to the latest query whose caller was cancelled. It shows whether that query took effect.
+        cancelled_query_reply: The reply to the latest query whose caller was cancelled. It shows whether that query
+            took effect.
     """
 
     def __init__(
@@ -66,7 +67,7 @@ class SessionAsker:
         self.config = router.config
         self.doubts: dict[bytes, Query] = {}
         self.recalls = (0, 0) if dialect is Dialect.RAYLITE else None
-        self.abandoned: asyncio.Future[Reply] | None = None
+        self.cancelled_query_reply: asyncio.Future[Reply] | None = None
         self._lock = SessionLock(router.name)
         self._foreign: BookmarkError | None = None
         self._state_lock = threading.Lock()
@@ -90,7 +91,7 @@ class SessionAsker:
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedAnswer | None:
+    ) -> TimedResponse | None:
         """Try to run a read on the calling thread, or return None.
 
         Queries of the Cloudflare D1-compatible HTTP API come from remote users, so they never run on that thread.
@@ -106,7 +107,7 @@ class SessionAsker:
             reply = self.router.try_read_on_calling_thread(query, state.bookmark, waits=seconds > 0)
             if reply is not None:
                 self.advance_bookmark(reply.answer.bookmark)
-            return None if reply is None or self._foreign else answer_or_raise(reply)
+            return None if reply is None or self._foreign else unwrap_reply(reply)
         finally:
             self._lock.release()
 
@@ -116,8 +117,8 @@ class SessionAsker:
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
-    ) -> TimedAnswer:
-        """Run a query after the session's earlier ones. See `Asker.run_query`.
+    ) -> TimedResponse:
+        """Run a query after the session's earlier ones. See `QueryExecutor.run_query`.
 
         A query that is cancelled while it waits for the session lock does not run. After that, the server interrupts
         the query if it is a long one, and the session's next query waits for the outcome.
@@ -126,7 +127,7 @@ class SessionAsker:
         read = self.try_read_on_calling_thread(mode, statements, 0.0)
         if read is not None:
             return read
-        return answer_or_raise(await self.run_in_session_order(Query, mode, statements, left, permit))
+        return unwrap_reply(await self.run_in_session_order(Query, mode, statements, left, permit))
 
     async def run_in_session_order(
         self,
@@ -166,7 +167,7 @@ class SessionAsker:
             if request.query.key and not request.reply.done():
                 self.record_in_doubt_write(request.query)
             request.cancel()
-            self.abandoned = request.reply
+            self.cancelled_query_reply = request.reply
             raise
         if self._foreign is not None and isinstance(reply.answer, Answer):
             raise self._foreign
@@ -241,7 +242,7 @@ class SessionAsker:
                 if isinstance(answer, Failure):
                     failed = error_from_failure(answer)
                 elif answer.wrote and self.recalls:
-                    self.recalls = counters_after(request.query, answer, self.recalls)
+                    self.recalls = rowid_and_changes_after(request.query, answer, self.recalls)
             if isinstance(failed, OutcomeUnknown):
                 self.record_in_doubt_write(request.query)
             elif self.doubts:  # the caller was cancelled, but the outcome is now known
@@ -257,12 +258,12 @@ class SessionAsker:
             self._foreign = error
 
 
-def session_of(asker: PrimaryAsker, state: SessionState) -> SessionAsker:
+def new_session_on_same_database(asker: PrimaryAsker, state: SessionState) -> SessionAsker:
     """Create a session with the same database and default timeout as the given query executor."""
     return SessionAsker(asker.router, asker.database_id, asker.seconds, state)
 
 
-def counters_after(query: Query, answer: Answer, before: tuple[int, int]) -> tuple[int, int]:
+def rowid_and_changes_after(query: Query, answer: Answer, before: tuple[int, int]) -> tuple[int, int]:
     """Return the values of `last_insert_rowid()` and `changes()` after a query. See `Query.recalls`."""
     row_id, changes = before
     for statement, rows in zip(query.statements, answer.results, strict=False):

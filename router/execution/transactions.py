@@ -24,8 +24,8 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Mode, Query, Statement
 from raylite.router.execution.parameters import resolve_timeout_seconds
-from raylite.router.execution.results import TimedAnswer, answer_or_raise
-from raylite.router.execution.session_order import SessionAsker, counters_after
+from raylite.router.execution.results import TimedResponse, unwrap_reply
+from raylite.router.execution.session_order import SessionAsker, rowid_and_changes_after
 from raylite.router.query.write import WritePermit
 
 _TRANSACTION_ID_BYTES: Final = 16
@@ -53,7 +53,7 @@ class TransactionExecutor:
         )
         self._lock, self._lock_holder_and_waiter_count = asyncio.Lock(), 0
         self._abort_error: Error | None = None
-        self._interrupted_error = TransactionLost(
+        self._statement_interrupted_error = TransactionLost(
             self.router.name, "the client interrupted a running statement"
         )
         self.has_ended = self._is_commit_sent = False
@@ -66,7 +66,7 @@ class TransactionExecutor:
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedAnswer | None:
+    ) -> TimedResponse | None:
         """Return None, which tells the caller to send the read through `run_query`.
 
         A transaction's reads must run on the primary's write connection.
@@ -79,8 +79,8 @@ class TransactionExecutor:
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
-    ) -> TimedAnswer:
-        """Run a query in the transaction. See `Asker.run_query`.
+    ) -> TimedResponse:
+        """Run a query in the transaction. See `QueryExecutor.run_query`.
 
         After an SQL error, only the statement is rolled back. Any other error, or a cancellation, rolls back the whole
         transaction. If the first statement could not run, its own error is raised and the transaction has not begun.
@@ -178,7 +178,9 @@ class TransactionExecutor:
             recalls=self._session.recalls,
         )  # fmt: skip
 
-    async def _send_query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer:
+    async def _send_query(
+        self, mode: Mode, statements: tuple[Statement, ...], seconds: float
+    ) -> TimedResponse:
         if self.has_ended:
             raise ParameterError(
                 "a transaction cannot be used after its commit or rollback", "Start a new transaction."
@@ -186,7 +188,7 @@ class TransactionExecutor:
         if self._abort_error is not None:
             raise self._abort_error.with_traceback(None)
         self._abort_error = (
-            self._interrupted_error
+            self._statement_interrupted_error
         )  # the transaction counts as lost unless a response arrives
         self._is_commit_sent = mode is Mode.COMMIT
         self._has_applied_writes = None if self._is_commit_sent else False
@@ -195,10 +197,12 @@ class TransactionExecutor:
             request = self.router.start_query(self._build_next_query(mode, statements, seconds))
             reply = await request.reply
             self._session.advance_bookmark(reply.answer.bookmark)
-            asked = answer_or_raise(reply)
+            asked = unwrap_reply(reply)
             self._has_applied_writes = self._is_commit_sent and asked.answer.wrote
             if asked.answer.wrote and self._session.recalls:
-                self._session.recalls = counters_after(request.query, asked.answer, self._session.recalls)
+                self._session.recalls = rowid_and_changes_after(
+                    request.query, asked.answer, self._session.recalls
+                )
         except Invalid:
             self._abort_error, self._has_applied_writes = None, False
             if (

@@ -52,7 +52,7 @@ def main(config_json: str, parent: PipeToParent) -> NoReturn:
         if os.getpid() != pid:  # the function forked, and both processes returned
             os._exit(0)
         if any(one.name != PARENT_WATCH_THREAD_NAME for one in threading.enumerate()[1:]):
-            return msgspec.structs.replace(finished, must_retire_process=True)
+            return msgspec.structs.replace(finished, must_end_process=True)
         return finished
 
     with suppress(ConnectionError, EOFError):

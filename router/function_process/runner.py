@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raylite.actors.features.calls.protocol import (
-    QUICK_FUNCTION_SECONDS,
+    SHORT_CALL_THRESHOLD_SECONDS,
     Finished,
     Invoke,
     MessageToProcess,
@@ -27,7 +27,6 @@ from raylite.policies.config import Config
 from raylite.policies.query import Answer, Failure, Mode, Statement
 from raylite.router.client.sessions import AsyncTransaction
 from raylite.router.client.sync.transaction import Transaction
-from raylite.router.features.calls.asker import FunctionQueryExecutor, run_without_event_loop
 from raylite.router.features.calls.captures import (
     MAX_CACHED_FUNCTIONS,
     CapturedObjects,
@@ -35,6 +34,7 @@ from raylite.router.features.calls.captures import (
     collect_captured_objects,
 )
 from raylite.router.features.calls.pickling import pickle_response
+from raylite.router.features.calls.query_executor import FunctionQueryExecutor, run_without_event_loop
 
 _MAX_MESSAGE_CHARACTERS: Final = 1000
 _MAX_TRACEBACK_CHARACTERS: Final = 8000
@@ -97,13 +97,13 @@ class FunctionRunner:
             finished = run(invoke)
             is_usual = not (
                 finished.failure
-                or finished.must_retire_process
+                or finished.must_end_process
                 or len(finished.pickled_result) > limits.OUTCOME_BYTES
             )
             if (
                 self._queued_invocation is not None
                 and is_usual
-                and boottime() < began + QUICK_FUNCTION_SECONDS
+                and boottime() < began + SHORT_CALL_THRESHOLD_SECONDS
             ):
                 finished = msgspec.structs.replace(finished, starts_next_call=True)
             else:
@@ -171,7 +171,7 @@ class FunctionRunner:
 
     def _call_function(self, invoke: Invoke, asker: FunctionQueryExecutor) -> bytes:
         try:
-            loaded, arguments = self._load_function(invoke), pickle.loads(invoke.arguments)
+            loaded, arguments = self._load_function(invoke), pickle.loads(invoke.pickled_arguments)
         except MemoryError:
             raise
         except Exception as error:
@@ -199,20 +199,20 @@ class FunctionRunner:
 
     def _load_function(self, invoke: Invoke) -> _LoadedFunction:
         """Return the unpickled function. Use the cached copy, unless an earlier call changed what it captures."""
-        loaded = self._function_cache.get(invoke.code_digest)
+        loaded = self._function_cache.get(invoke.function_digest)
         if loaded is not None and are_same_captured_objects(
             loaded.captured_objects, collect_captured_objects(loaded.function)
         ):
             return loaded
-        function = pickle.loads(invoke.code)
+        function = pickle.loads(invoke.pickled_function)
         is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
             type(function).__call__
         )
         loaded = _LoadedFunction(function, is_async, collect_captured_objects(function))
         if len(self._function_cache) >= MAX_CACHED_FUNCTIONS:
             self._function_cache.clear()
-        if loaded.captured_objects is not None and len(invoke.code) <= _MAX_CACHED_PICKLE_BYTES:
-            self._function_cache[invoke.code_digest] = loaded
+        if loaded.captured_objects is not None and len(invoke.pickled_function) <= _MAX_CACHED_PICKLE_BYTES:
+            self._function_cache[invoke.function_digest] = loaded
         return loaded
 
 

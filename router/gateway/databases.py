@@ -25,7 +25,7 @@ class GatewayDatabases:
 
     def __init__(self, runtime: Runtime, region: str) -> None:
         self._client_runtime, self._region = runtime, region
-        self._caller = runtime.transport_for_region(region)
+        self._transport = runtime.transport_for_region(region)
         self._routers: OrderedDict[str, Router] = OrderedDict()
 
     # Databases
@@ -56,7 +56,7 @@ class GatewayDatabases:
         router = self._routers.pop(database_id, None)
         if router is None or router.name != name:
             router = Router(
-                name, self._region, self._caller, self._caller, self._client_runtime.settings.config
+                name, self._region, self._transport, self._transport, self._client_runtime.settings.config
             )
         self._routers[database_id] = router
         if len(self._routers) > limits.MAX_GATEWAY_CACHED_ROUTERS:

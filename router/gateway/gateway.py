@@ -15,7 +15,7 @@ import uvicorn
 from starlette.types import ASGIApp
 
 from raylite.actors.cluster import gateways, nodes, scheduling
-from raylite.actors.cluster.gateways import Listen
+from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.platform import log
 from raylite.actors.platform.paths import node_data_directory
@@ -41,7 +41,7 @@ class Gateway:
     If it cannot listen on its port, it keeps retrying, and its `up` method raises the reason.
     """
 
-    def __init__(self, name: str, listen: Listen, settings: Settings) -> None:
+    def __init__(self, name: str, listen: GatewayOptions, settings: Settings) -> None:
         self.name, self.options, self.settings = name, listen, settings
         log.start_logging(node_data_directory(settings.data_dir, settings.virtual) / "logs", name)
         self._listen_attempted = asyncio.Event()
@@ -49,7 +49,7 @@ class Gateway:
         self._server: uvicorn.Server | None = None
         self._serve_task = asyncio.get_running_loop().create_task(self._listen_and_serve())
 
-    async def up(self, listen: Listen) -> str:
+    async def up(self, listen: GatewayOptions) -> str:
         """Wait until the gateway listens, and return its URL.
 
         Raises `Unreachable` if it cannot listen, or `NotAllowed` if its settings differ from `listen`.
@@ -85,7 +85,7 @@ class Gateway:
             self._serve_task.cancel()
         await asyncio.wait([self._serve_task], timeout=limits.GATEWAY_DRAIN_SECONDS)
 
-    async def hand_over(self, node: str) -> None:
+    async def drain_and_start_successor(self, node: str) -> None:
         """Stop serving, because this node is being drained.
 
         Start a successor on `node`, unless the address is loopback or a gateway on a remaining node has the port.
@@ -95,7 +95,7 @@ class Gateway:
             staying = (one.id for one in await run_head_request(nodes.live_nodes) if not one.draining)
             others = {gateways.gateway_name(one, self.options.port) for one in staying}
             if not _is_loopback(self.options.host) and others.isdisjoint(await gateways.list_gateway_names()):
-                await gateways.start(Gateway, node, self.options, self.settings)
+                await gateways.start_gateway(Gateway, node, self.options, self.settings)
                 log.write_event(
                     log.Event("state", f"replaced by {gateways.gateway_name(node, self.options.port)}")
                 )
@@ -150,7 +150,7 @@ class Gateway:
             await self._server.serve(sockets=[bound])
 
 
-def _uvicorn_config(application: ASGIApp, listen: Listen) -> uvicorn.Config:
+def _uvicorn_config(application: ASGIApp, listen: GatewayOptions) -> uvicorn.Config:
     return uvicorn.Config(
         application,
         lifespan="off",
@@ -162,13 +162,13 @@ def _uvicorn_config(application: ASGIApp, listen: Listen) -> uvicorn.Config:
     )
 
 
-def _listening_socket(listen: Listen) -> socket.socket:
+def _listening_socket(listen: GatewayOptions) -> socket.socket:
     """Return a listening socket. Raises `OSError` if the address cannot be bound."""
     family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
     return socket.create_server((listen.host, listen.port), family=family, backlog=_LISTEN_BACKLOG)
 
 
-async def ensure_gateways_running(listen: Listen, *, every_node: bool = False) -> list[str]:
+async def ensure_gateways_running(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
     """Ensure that a gateway runs on this node, or on every live storage node, and return the gateways' URLs.
 
     If `listen.region` is empty, each gateway uses the region of its node.
@@ -192,7 +192,9 @@ async def ensure_gateways_running(listen: Listen, *, every_node: bool = False) -
         else await _select_live_nodes(every_node=False)
     )
     return [
-        await gateways.start(Gateway, node.id, _listen_options_for_node(node, listen, settings), settings)
+        await gateways.start_gateway(
+            Gateway, node.id, _listen_options_for_node(node, listen, settings), settings
+        )
         for node in chosen
     ]
 
@@ -201,7 +203,7 @@ async def stop_gateways(port: int, *, every_node: bool = False) -> list[str]:
     """Drain and stop the gateways with this port, on this node or on every node. Return their names."""
     own = {gateways.gateway_name(node.id, port) for node in await _select_live_nodes(every_node=every_node)}
     running = [one for one in await gateways.list_gateway_names() if one in own]
-    await asyncio.gather(*map(gateways.stop, running))
+    await asyncio.gather(*map(gateways.drain_and_kill_gateway, running))
     return running
 
 
@@ -211,7 +213,7 @@ async def _select_live_nodes(*, every_node: bool) -> Sequence[Node]:
     return alive if every_node else [one for one in alive if one.id == own]
 
 
-def _listen_options_for_node(node: Node, listen: Listen, settings: Settings) -> Listen:
+def _listen_options_for_node(node: Node, listen: GatewayOptions, settings: Settings) -> GatewayOptions:
     own = settings.virtual[0] if settings.virtual else node.region
     return msgspec.structs.replace(listen, region=listen.region or own)
 

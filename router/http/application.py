@@ -44,15 +44,15 @@ class D1Application(FastAPI):
     """A FastAPI application that documents status 400 for an invalid request, like Cloudflare's API, instead of 422.
 
     Attributes:
-        fast_routes: The busiest routes. They are matched first and bypass FastAPI's middleware, which they do
-            not need.
+        routes_bypassing_middleware: The busiest routes. They are matched first and bypass FastAPI's middleware, which
+            they do not need.
     """
 
-    fast_routes: Sequence[Route] = ()
+    routes_bypassing_middleware: Sequence[Route] = ()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
-        for route in self.fast_routes if scope["type"] == "http" else ():
+        for route in self.routes_bypassing_middleware if scope["type"] == "http" else ():
             match, child_scope = route.matches(scope)
             if match is Match.FULL:
                 await route.handle({**scope, **child_scope}, receive, send)
@@ -102,8 +102,8 @@ def application(
         title="raylite", description=_OPENAPI_DESCRIPTION, docs_url=None, redoc_url=None, lifespan=lifespan
     )
     app.include_router(rest.router)
-    app.fast_routes = D1BindingRoutes(databases, authorizer, stats).routes()
-    app.router.routes.extend(app.fast_routes)
+    app.routes_bypassing_middleware = D1BindingRoutes(databases, authorizer, stats).routes()
+    app.router.routes.extend(app.routes_bypassing_middleware)
     app.add_exception_handler(HTTPException, _routing_error_response)
     return app
 

@@ -30,7 +30,7 @@ from raylite.router.http.reading import (
     bearer_token,
     cancel_on_disconnect,
     read_body,
-    run_off_loop_if_large,
+    run_in_thread_if_large,
 )
 from raylite.router.http.request_session import (
     RequestSession,
@@ -42,7 +42,7 @@ from raylite.router.http.requests import decode_request
 
 SESSION_HEADER: Final = "x-cf-d1-session-commit-token"
 DATABASE_HEADER: Final = "x-d1-database-id"
-_BINDING_ACTIONS: Final = ("query", "execute", "dump")
+_D1_BINDING_ACTIONS: Final = ("query", "execute", "dump")
 _MINIFLARE_URL_HEADER: Final = "mf-url"
 _MINIFLARE_HEADER_PREFIX: Final = "mf-header-"
 _DUMP_UNSUPPORTED_MESSAGE: Final = "dump() is not supported. Nothing was run. Use `raylite export` instead."
@@ -52,7 +52,7 @@ _ACCESS_DENIED_MESSAGE: Final = (
 )
 
 
-class BindingRequest(msgspec.Struct, frozen=True):
+class D1BindingRequest(msgspec.Struct, frozen=True):
     """The parsed path and headers of a request from a Cloudflare Worker's D1 database binding.
 
     Attributes:
@@ -74,7 +74,11 @@ class D1BindingRoutes:
 
     def routes(self) -> list[Route]:
         """Return the routes, each of which has this object as its handler."""
-        paths = ("/d1/{database}/{action}", "/d1/{database}", *[f"/{action}" for action in _BINDING_ACTIONS])
+        paths = (
+            "/d1/{database}/{action}",
+            "/d1/{database}",
+            *[f"/{action}" for action in _D1_BINDING_ACTIONS],
+        )
         return [Route(path, self, methods=["POST"]) for path in paths]
 
     async def __call__(self, scope: Connection, receive: Receive, send: Send) -> None:
@@ -105,12 +109,18 @@ class D1BindingRoutes:
             raise RejectedRequest(error.http_status, str(error)) from error
 
     async def _run_statements(
-        self, request: Request, call: BindingRequest, target: TargetDatabase, body: bytes, *, may_write: bool
+        self,
+        request: Request,
+        call: D1BindingRequest,
+        target: TargetDatabase,
+        body: bytes,
+        *,
+        may_write: bool,
     ) -> Response:
         if call.action == "dump":
             return _json_response(failure_body(_DUMP_UNSUPPORTED_MESSAGE), 501)
         try:
-            groups, is_array = await run_off_loop_if_large(partial(decode_request, body), len(body))
+            groups, is_array = await run_in_thread_if_large(partial(decode_request, body), len(body))
             request_session = RequestSession(target, call.session_bookmark, may_write=may_write)
         except RefusedQuery as refused:
             return _json_response(failure_body(str(refused)))
@@ -128,10 +138,10 @@ class D1BindingRoutes:
             results = format_results(asked, groups, call.results_format)
             return _json_response(results if is_array else results[0], token=token)
 
-        return await run_off_loop_if_large(answer, estimate_response_bytes(asked))
+        return await run_in_thread_if_large(answer, estimate_response_bytes(asked))
 
 
-def parse_binding_request(request: Request) -> BindingRequest:
+def parse_binding_request(request: Request) -> D1BindingRequest:
     """Parse a request's path and headers. Raises `RejectedRequest` if they are invalid.
 
     miniflare sends the URL in a header, and adds a prefix to the names of the other headers.
@@ -146,14 +156,14 @@ def parse_binding_request(request: Request) -> BindingRequest:
                 400, f"the MF-URL header is not a valid URL: {error}. Nothing was run."
             ) from error
     action = path.rpartition("/")[2]
-    if action not in _BINDING_ACTIONS:
+    if action not in _D1_BINDING_ACTIONS:
         raise RejectedRequest(
             404, f"unknown action {action!r}. Nothing was run. End the path with /query or /execute."
         )
     token = request.headers.get(
         SESSION_HEADER if miniflare_url is None else _MINIFLARE_HEADER_PREFIX + SESSION_HEADER
     )
-    return BindingRequest(action, parse_qs(parameters).get("resultsFormat", [""])[0], token)
+    return D1BindingRequest(action, parse_qs(parameters).get("resultsFormat", [""])[0], token)
 
 
 def _json_response(content: object, status: int = 200, token: str = "") -> Response:

@@ -37,7 +37,7 @@ _COUNT_TABLES_SQL: Final = (
     "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite~_%' ESCAPE '~' "
     f"AND {EXCLUDE_VECTOR_OBJECTS_SQL}"
 )
-_FIELDS_NEEDING_QUERY: Final = frozenset({"num_tables", "file_size"})
+_DETAIL_FIELDS_NEEDING_SQL_QUERY: Final = frozenset({"num_tables", "file_size"})
 
 PageParameter = Annotated[int, Query(ge=1, le=1_000_000, description="The page number, starting at 1.")]
 PerPageParameter = Annotated[
@@ -173,7 +173,7 @@ class DatabaseRoutes:
 
     async def _fetch_database_details(self, entry: DatabaseEntry, fields: set[str]) -> dict[str, Any]:
         found = _database_summary(entry)
-        if not fields or fields & _FIELDS_NEEDING_QUERY:
+        if not fields or fields & _DETAIL_FIELDS_NEEDING_SQL_QUERY:
             database = await self._database_manager.open(entry.database_id)
             counted = await database.prepare(_COUNT_TABLES_SQL).all()
             found["num_tables"] = counted.results[0]["count(*)"]

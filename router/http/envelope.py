@@ -36,7 +36,7 @@ from raylite.router.http.reading import RejectedRequest
 
 T = TypeVar("T")
 
-CODE_FAILED: Final = 7500
+CODE_GENERIC_FAILURE: Final = 7500
 CODE_NOT_FOUND: Final = 7404
 CODE_DATABASE_EXISTS: Final = 7502
 CODE_INVALID_REQUEST: Final = 7400
@@ -98,7 +98,7 @@ def success_response(
 
 
 def error_response(error: Exception, headers: Mapping[str, str] | None = None) -> Response:
-    """Return the error response for one of `EXPECTED_ERRORS`. Any other error is raised again."""
+    """Return the error response for one of `ERRORS_WITH_HTTP_RESPONSE`. Any other error is raised again."""
     status, code, text = classify_error(error)
     message = {"code": code, "message": without_surrogates(text)}
     content: dict[str, object] = {"success": False, "result": None, "errors": [message], "messages": []}
@@ -113,7 +113,13 @@ def without_surrogates(text: str) -> str:
     return text.encode(errors="replace").decode()
 
 
-EXPECTED_ERRORS: Final = (RejectedRequest, RefusedQuery, RequestValidationError, HTTPException, Error)
+ERRORS_WITH_HTTP_RESPONSE: Final = (
+    RejectedRequest,
+    RefusedQuery,
+    RequestValidationError,
+    HTTPException,
+    Error,
+)
 """The exception types that are turned into an HTTP error response. Any other exception is raised again."""
 
 
@@ -127,7 +133,7 @@ def classify_error(error: Exception) -> tuple[int, int, str]:
                 error.text,
             )
         case RefusedQuery():
-            return 400, CODE_FAILED, str(error)
+            return 400, CODE_GENERIC_FAILURE, str(error)
         case RequestValidationError():
             return (
                 400,
@@ -148,20 +154,20 @@ def classify_error(error: Exception) -> tuple[int, int, str]:
 
 def _status_and_code(error: Error) -> tuple[int, int]:
     if error.may_have_applied:
-        return OUTCOME_UNKNOWN_STATUS, CODE_FAILED
+        return OUTCOME_UNKNOWN_STATUS, CODE_GENERIC_FAILURE
     match error:
         case DatabaseNotFound() | InvalidName():
             return 404, CODE_NOT_FOUND
         case DatabaseExists():
             return 400, CODE_DATABASE_EXISTS
         case Invalid():
-            return 400, CODE_FAILED
+            return 400, CODE_GENERIC_FAILURE
         case Overloaded():
-            return 429, CODE_FAILED
+            return 429, CODE_GENERIC_FAILURE
         case Unavailable():
-            return 503, CODE_FAILED
+            return 503, CODE_GENERIC_FAILURE
         case _:
-            return 500, CODE_FAILED
+            return 500, CODE_GENERIC_FAILURE
 
 
 def _format_validation_errors(error: RequestValidationError) -> str:

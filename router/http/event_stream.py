@@ -15,7 +15,12 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from raylite.policies import limits
-from raylite.router.http.envelope import EXPECTED_ERRORS, classify_error, error_response, without_surrogates
+from raylite.router.http.envelope import (
+    ERRORS_WITH_HTTP_RESPONSE,
+    classify_error,
+    error_response,
+    without_surrogates,
+)
 from raylite.router.http.reading import (
     RejectedRequest,
     cancel_on_disconnect,
@@ -109,7 +114,7 @@ class EventStream(Response):
                     first = await cancel_on_disconnect(request, self._next_event())
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
                     last = await self._send_until_error(request, send, first or _HEARTBEAT)
-        except EXPECTED_ERRORS as error:
+        except ERRORS_WITH_HTTP_RESPONSE as error:
             await error_response(error)(scope, receive, send)
         else:
             await send({"type": "http.response.body", "body": last})
@@ -141,7 +146,7 @@ class EventStream(Response):
                         checked_at = clock()
                     if producing.done():
                         chunk, producing = producing.result(), None
-                except EXPECTED_ERRORS as error:
+                except ERRORS_WITH_HTTP_RESPONSE as error:
                     return _error_event(error)
                 except Exception:
                     _LOGGER.exception("internal error in an event stream")

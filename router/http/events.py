@@ -17,9 +17,9 @@ from raylite.policies import limits
 from raylite.policies.features.watch import DIGEST_BYTES
 from raylite.policies.query import Dialect
 from raylite.policies.tokens import Scope
-from raylite.router.execution.results import TimedAnswer
+from raylite.router.execution.results import TimedResponse
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.features.feed.filter import NOW_CURSOR, TableFilter
+from raylite.router.features.feed.filter import END_OF_FEED_CURSOR, TableFilter
 from raylite.router.features.feed.reader import Change
 from raylite.router.features.feed.settings import read_feed_info
 from raylite.router.features.feed.streams import AsyncChanges
@@ -43,7 +43,7 @@ from raylite.router.http.reading import (
     RejectedRequest,
     bearer_token,
     normalize_name_or_id,
-    run_off_loop_if_large,
+    run_in_thread_if_large,
 )
 from raylite.router.http.request_session import (
     estimate_response_bytes,
@@ -61,7 +61,7 @@ SessionBookmarkHeader = Annotated[
         "bookmark. Without this header, the primary serves the stream.",
     ),
 ]
-LastEventId = Annotated[
+LastEventIdHeader = Annotated[
     str, Header(alias="last-event-id", description="The id of the last event that the client has received.")
 ]
 SqlQueryParameter = Annotated[str, Query(description="One statement that only reads.")]
@@ -70,7 +70,7 @@ After = Annotated[
     str,
     Query(
         description=(
-            f"The cursor after which to start, or `{NOW_CURSOR}`. The "
+            f"The cursor after which to start, or `{END_OF_FEED_CURSOR}`. The "
             "default is the oldest change that is kept."
         )
     ),
@@ -115,7 +115,7 @@ class EventRoutes:
         sql: SqlQueryParameter,
         params: BindValuesParameter = "[]",
         session: SessionBookmarkHeader = None,
-        last_event_id: LastEventId = "",
+        last_event_id: LastEventIdHeader = "",
     ) -> Response:
         """Watch a query, and receive its result as a server-sent event whenever the result changes.
 
@@ -137,7 +137,7 @@ class EventRoutes:
         database: Name,
         body: Sql,
         session: SessionBookmarkHeader = None,
-        last_event_id: LastEventId = "",
+        last_event_id: LastEventIdHeader = "",
     ) -> Response:
         """Watch a query that is given in the request body.
 
@@ -155,7 +155,7 @@ class EventRoutes:
         after: After = "",
         table: TableFilterParameter = None,
         session: SessionBookmarkHeader = None,
-        last_event_id: LastEventId = "",
+        last_event_id: LastEventIdHeader = "",
     ) -> Response:
         """Follow the change feed, and receive each change as a server-sent event.
 
@@ -164,14 +164,14 @@ class EventRoutes:
         """
         # The D1 dialect hides the feed's tables, and the client sends no SQL here.
         asker, may_write = await self._open_session(request, database, session, Dialect.RAYLITE)
-        position = _encode_position_event if is_event_source_request(request.scope) else _encode_id_field
+        position = _encode_feed_position_event if is_event_source_request(request.scope) else _encode_id_field
         events = _stream_changes(asker, last_event_id or after, TableFilter(table or ()), position)
         return self._build_stream_response(request, database, events, may_write=may_write)
 
     async def _start_live_query(
         self, request: Request, database: str, entry: SqlWithParams, session: str | None, last_event_id: str
     ) -> Response:
-        groups = await run_off_loop_if_large(partial(split_into_statement_groups, [entry]), len(entry.sql))
+        groups = await run_in_thread_if_large(partial(split_into_statement_groups, [entry]), len(entry.sql))
         if len(groups[0].statements) > 1:
             raise RefusedQuery("a live query must be a single statement. Nothing was run.")
         asker, may_write = await self._open_session(request, database, session, Dialect.D1)
@@ -185,10 +185,12 @@ class EventRoutes:
             digest = bytes.fromhex(parts[2])
         poller = ResultPoller(asker, groups[0].statements[0], asker.seconds, digest)
         return self._build_stream_response(
-            request, database, self._stream_results(poller, groups), may_write=may_write
+            request, database, self._stream_live_query_results(poller, groups), may_write=may_write
         )
 
-    async def _stream_results(self, poller: ResultPoller, groups: Sequence[StatementGroup]) -> EncodedEvents:
+    async def _stream_live_query_results(
+        self, poller: ResultPoller, groups: Sequence[StatementGroup]
+    ) -> EncodedEvents:
         idle_seconds = 0.0  # the first item must not wait for a change
         while True:
             asked, idle_seconds = await poller.wait_for_changed_result(idle_seconds), math.inf
@@ -197,7 +199,7 @@ class EventRoutes:
                 continue
             self._query_stats.add(poller.session.database_id, groups[0].statements, asked.answer.results)
             encoded, asked = (
-                await run_off_loop_if_large(
+                await run_in_thread_if_large(
                     partial(_encode_result_event, poller, asked, groups), estimate_response_bytes(asked)
                 ),
                 None,
@@ -224,14 +226,16 @@ class EventRoutes:
 
         async def check_access() -> None:
             leave, still_may_write = await authorize_query(self._authorizer, token, named)
-            # A client that may no longer write must reconnect, so that its queries run isolated.
+            # A client that may no longer write must reconnect, so that its queries run in a subprocess.
             if leave is None or leave.database != database or (may_write and not still_may_write):
                 raise RejectedRequest(403, _ACCESS_LOST_MESSAGE)
 
         return EventStream(self._open_streams, events, check_access)
 
 
-def _encode_result_event(poller: ResultPoller, asked: TimedAnswer, groups: Sequence[StatementGroup]) -> bytes:
+def _encode_result_event(
+    poller: ResultPoller, asked: TimedResponse, groups: Sequence[StatementGroup]
+) -> bytes:
     bookmark = poller.mark_result_consumed(asked)
     data = {**format_results(asked, groups, "")[0], "bookmark": bookmark}
     return encode_server_sent_event("result", data, f"{bookmark}.{poller.last_result_digest.hex()}")
@@ -240,14 +244,14 @@ def _encode_result_event(poller: ResultPoller, asked: TimedAnswer, groups: Seque
 async def _stream_changes(
     asker: SessionAsker, after: str, tables: TableFilter, position: Callable[[str], bytes]
 ) -> EncodedEvents:
-    if after == NOW_CURSOR:
+    if after == END_OF_FEED_CURSOR:
         after = (await read_feed_info(asker)).cursor or ""
     async with AsyncChanges(asker, after or None, timeout=asker.seconds) as feed:
         await feed.start()
         yield position(after) if after else b""
         while True:
-            changes = tables.apply(await feed.read(limits.HTTP_HEARTBEAT_SECONDS))
-            encoded = await run_off_loop_if_large(
+            changes = tables.filter_changes(await feed.read(limits.HTTP_HEARTBEAT_SECONDS))
+            encoded = await run_in_thread_if_large(
                 partial(_encode_changes, changes), _estimate_change_bytes(changes)
             )
             if tables.cursor not in ("", changes[-1].cursor if changes else after):
@@ -261,7 +265,7 @@ def _encode_id_field(cursor: str) -> bytes:
     return f"id: {cursor}\n\n".encode()
 
 
-def _encode_position_event(cursor: str) -> bytes:
+def _encode_feed_position_event(cursor: str) -> bytes:
     """Encode a change feed cursor as a server-sent `position` event, from which the client can resume.
 
     An `id` field alone is not enough, because npm's `eventsource` before version 5 ignores an id without data.

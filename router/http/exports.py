@@ -39,7 +39,7 @@ class Export:
     def __init__(
         self, entry: DatabaseEntry, path: Path, job: TransferJob[Exported], spool: SpoolDirectory
     ) -> None:
-        self.database_entry, self.path, self.job, self._spool = entry, path, job, spool
+        self.database_entry, self.path, self.job, self._spool_directory = entry, path, job, spool
         self.is_downloaded = False
 
     @property
@@ -60,7 +60,7 @@ class Export:
     def discard(self) -> None:
         """Cancel the export and remove its file."""
         self.job.task.cancel()
-        self.job.task.add_done_callback(lambda _: self._spool.remove(self.path))
+        self.job.task.add_done_callback(lambda _: self._spool_directory.remove(self.path))
 
 
 class ExportRoutes:
@@ -102,7 +102,7 @@ class ExportRoutes:
         export = self._get_export_of_database(entry, key)
         await export.job.wait()
         self._exports.touch(key)
-        return success_response(_export_state(export, key, external_base_url(request)))
+        return success_response(_format_export_status(export, key, external_base_url(request)))
 
     async def fetch_export(self, key: str) -> Response:
         """Download the SQL file of a completed export.
@@ -166,7 +166,7 @@ class ExportRoutes:
         return export
 
 
-def _export_state(export: Export, key: str, base: str) -> dict[str, object]:
+def _format_export_status(export: Export, key: str, base: str) -> dict[str, object]:
     state: dict[str, object] = {
         "success": True,
         "type": "export",

@@ -17,7 +17,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raylite.policies import limits
 from raylite.policies.rate import RateLimiter
-from raylite.router.http.envelope import CODE_FAILED, OUTCOME_UNKNOWN_STATUS
+from raylite.router.http.envelope import CODE_GENERIC_FAILURE, OUTCOME_UNKNOWN_STATUS
 from raylite.router.http.event_source import is_event_source_request, send_retryable_errors_as_events
 from raylite.router.http.event_stream import MEDIA_TYPE
 from raylite.router.http.reading import client_identity
@@ -69,11 +69,15 @@ class AdmissionMiddleware:
         *,
         local: bool = False,
     ) -> None:
-        self._application, self._max_requests, self._is_loopback_only = application, max_requests, local
+        self._application, self._max_requests_in_flight, self._is_loopback_only = (
+            application,
+            max_requests,
+            local,
+        )
         self._rate_limiter = RateLimiter(rate, limits.MAX_RATE_LIMITER_CLIENTS) if rate else None
         self.requests_in_flight = 0
-        self._requests_by_client = Counter[str]()
-        self._unsent_bytes = Counter[str]()
+        self._in_flight_count_by_client = Counter[str]()
+        self._unsent_response_bytes_by_client = Counter[str]()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Reject the request, or pass it to the application."""
@@ -95,13 +99,13 @@ class AdmissionMiddleware:
             if message["type"] == "http.response.start" and _is_event_stream(message):
                 slot.close()
             size = len(message.get("body", b""))
-            self._unsent_bytes[caller] += size
+            self._unsent_response_bytes_by_client[caller] += size
             try:
                 await send_in_parts(message)
             finally:
-                self._unsent_bytes[caller] -= size
-                if not self._unsent_bytes[caller]:
-                    del self._unsent_bytes[caller]
+                self._unsent_response_bytes_by_client[caller] -= size
+                if not self._unsent_response_bytes_by_client[caller]:
+                    del self._unsent_response_bytes_by_client[caller]
 
         async def send_in_parts(message: Message) -> None:
             """Send a body in parts.
@@ -123,8 +127,8 @@ class AdmissionMiddleware:
                 await send(message)
             has_begun = True
 
-        self._count_request(caller, 1)
-        slot.callback(self._count_request, caller, -1)
+        self._adjust_in_flight_count(caller, 1)
+        slot.callback(self._adjust_in_flight_count, caller, -1)
         try:
             await self._application(scope, receive, send_counted)
         except TimeoutError:  # The client stopped reading. Free its slot; uvicorn closes the connection.
@@ -137,11 +141,11 @@ class AdmissionMiddleware:
         finally:
             slot.close()
 
-    def _count_request(self, caller: str, change: int) -> None:
+    def _adjust_in_flight_count(self, caller: str, change: int) -> None:
         self.requests_in_flight += change
-        self._requests_by_client[caller] += change
-        if not self._requests_by_client[caller]:
-            del self._requests_by_client[caller]
+        self._in_flight_count_by_client[caller] += change
+        if not self._in_flight_count_by_client[caller]:
+            del self._in_flight_count_by_client[caller]
 
     def _check_admission(self, scope: Scope, caller: str) -> Response | None:
         headers = Headers(scope=scope)
@@ -152,12 +156,12 @@ class AdmissionMiddleware:
         if scope["path"] == "/health":
             return None
         is_full = (
-            self.requests_in_flight >= self._max_requests
-            or self._unsent_bytes.total() >= limits.HTTP_HELD_BYTES
+            self.requests_in_flight >= self._max_requests_in_flight
+            or self._unsent_response_bytes_by_client.total() >= limits.HTTP_HELD_BYTES
         )
         is_over_client_share = (
-            self._requests_by_client[caller] >= -(-self._max_requests // 2)
-            or self._unsent_bytes[caller] >= limits.HTTP_HELD_BYTES // 2
+            self._in_flight_count_by_client[caller] >= -(-self._max_requests_in_flight // 2)
+            or self._unsent_response_bytes_by_client[caller] >= limits.HTTP_HELD_BYTES // 2
         )
         if is_full or is_over_client_share:
             return _rejection_response(503, _OVERLOADED_MESSAGE, 1.0)
@@ -195,7 +199,7 @@ def _rejection_response(status: int, text: str, seconds: float = 0.0) -> Respons
         "success": False,
         "error": text,
         "result": None,
-        "errors": [{"code": CODE_FAILED, "message": text}],
+        "errors": [{"code": CODE_GENERIC_FAILURE, "message": text}],
         "messages": [],
     }
     headers = {"retry-after": f"{max(1, round(seconds))}"} if seconds else {}

@@ -18,7 +18,12 @@ from raylite.actors.platform import log
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown
 from raylite.policies.tokens import Scope
-from raylite.router.http.envelope import EXPECTED_ERRORS, classify_error, error_response, without_surrogates
+from raylite.router.http.envelope import (
+    ERRORS_WITH_HTTP_RESPONSE,
+    classify_error,
+    error_response,
+    without_surrogates,
+)
 from raylite.router.http.ports import Authorizer, authorize
 from raylite.router.http.reading import RejectedRequest, bearer_token, normalize_name_or_id, read_body
 
@@ -31,8 +36,8 @@ _ACCESS_DENIED_MESSAGE: Final = (
     "the API token is invalid, has expired, or does not permit this request. Nothing was run. "
     "Check the token with `raylite token list`."
 )
-_INTERRUPTED_AUDIT_OUTCOME: Final = "the request was interrupted and may or may not have taken effect"
-_STOPPED_AUDIT_OUTCOME: Final = "the operation was stopped and may or may not have taken effect"
+_AUDIT_TEXT_REQUEST_INTERRUPTED: Final = "the request was interrupted and may or may not have taken effect"
+_AUDIT_TEXT_OPERATION_STOPPED: Final = "the operation was stopped and may or may not have taken effect"
 _DENIED_STATUSES: Final = (401, 403)
 _MAX_AUDITED_NAME_CHARACTERS: Final = 100
 _MAX_AUDITED_OUTCOME_CHARACTERS: Final = 1000
@@ -125,10 +130,13 @@ class EndpointGuard:
     async def _handle_and_audit(
         self, request: Request, rule: AccessRule, handler: RequestHandler
     ) -> Response:
-        outcome, is_denied = _INTERRUPTED_AUDIT_OUTCOME, False
+        outcome, is_denied = _AUDIT_TEXT_REQUEST_INTERRUPTED, False
         try:
-            response, outcome = await self._authorize_and_run(request, rule, handler), log.AUDIT_OUTCOME_DONE
-        except EXPECTED_ERRORS as error:
+            response, outcome = (
+                await self._authorize_and_run(request, rule, handler),
+                log.AUDIT_OUTCOME_SUCCEEDED,
+            )
+        except ERRORS_WITH_HTTP_RESPONSE as error:
             outcome, is_denied = classify_error(error)[2], classify_error(error)[0] in _DENIED_STATUSES
             response = error_response(error)
         except Exception as error:
@@ -181,10 +189,10 @@ def audit_on_exit(who: str, audit_action: str, database: str) -> Generator[None]
 
     Use this for an action that outlives its HTTP request, such as an import.
     """
-    outcome = _STOPPED_AUDIT_OUTCOME
+    outcome = _AUDIT_TEXT_OPERATION_STOPPED
     try:
         yield
-        outcome = log.AUDIT_OUTCOME_DONE
+        outcome = log.AUDIT_OUTCOME_SUCCEEDED
     except Error as error:
         outcome = str(error)
         raise

@@ -67,7 +67,7 @@ class Upload:
     """
 
     def __init__(self, entry: DatabaseEntry, etag: str, path: Path, spool: SpoolDirectory) -> None:
-        self.database_entry, self.etag, self.path, self._spool = entry, etag, path, spool
+        self.database_entry, self.etag, self.path, self._spool_directory = entry, etag, path, spool
         self.is_receiving = self.is_uploaded = False
         self.import_job: TransferJob[CompletedImport] | None = None
 
@@ -89,7 +89,7 @@ class Upload:
     def discard(self) -> None:
         """Remove the file, unless a running upload or import uses it. That task then removes the file."""
         if not self.is_busy:
-            self._spool.remove(self.path)
+            self._spool_directory.remove(self.path)
 
 
 class ImportRoutes:
@@ -196,7 +196,7 @@ class ImportRoutes:
                     "the file has not been uploaded. Nothing was applied. Upload it to `upload_url` first.",
                 )
             upload.import_job = self._spool.start_job(
-                lambda watch: _apply_upload(database, upload, who, watch)
+                lambda watch: _import_uploaded_file(database, upload, who, watch)
             )
         return await self._wait_for_import_state(upload, upload.import_job, key)
 
@@ -265,7 +265,7 @@ async def _receive_upload(request: Request, upload: Upload) -> None:
         )
 
 
-async def _apply_upload(
+async def _import_uploaded_file(
     database: AsyncDatabase, upload: Upload, who: str, watch: ProgressCallback
 ) -> CompletedImport:
     """Have the primary apply the uploaded file, and then remove the file."""

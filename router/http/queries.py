@@ -23,7 +23,7 @@ from raylite.router.http.reading import (
     bearer_token,
     cancel_on_disconnect,
     normalize_name_or_id,
-    run_off_loop_if_large,
+    run_in_thread_if_large,
 )
 from raylite.router.http.request_session import (
     ROWS_AND_COLUMNS_FORMAT,
@@ -97,7 +97,7 @@ class QueryRoutes:
         )
         target = await self._databases.find(normalize_name_or_id(database))
         sent = body.batch if isinstance(body, Batch) else [body]
-        groups = await run_off_loop_if_large(
+        groups = await run_in_thread_if_large(
             partial(_split_into_single_statements, sent), sum(len(one.sql) for one in sent)
         )
         request_session = RequestSession(target, session, may_write=may_write)
@@ -110,7 +110,7 @@ class QueryRoutes:
         statements = [one.statements[0] for one in groups]
         self._query_stats.add(target.database_id, statements, asked.answer.results)
         headers = _bookmark_headers(request_session)
-        return await run_off_loop_if_large(
+        return await run_in_thread_if_large(
             lambda: success_response(format_results(asked, groups, results_format), headers),
             estimate_response_bytes(asked),
         )

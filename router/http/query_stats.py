@@ -42,12 +42,12 @@ class QueryStats:
     """A bounded table of query statistics. `now` returns the Unix time in seconds."""
 
     def __init__(self, now: Callable[[], float] = time.time) -> None:
-        self._now = now
+        self._unix_clock = now
         self._totals: OrderedDict[QueryStatsKey, QueryTotals] = OrderedDict()
 
     def add(self, database_id: str, statements: Iterable[Statement], results: Sequence[Rows]) -> None:
         """Record statements that have just run, with their results."""
-        hour = int(self._now()) // HOUR_SECONDS * HOUR_SECONDS
+        hour = int(self._unix_clock()) // HOUR_SECONDS * HOUR_SECONDS
         for statement, rows in zip(statements, results, strict=True):
             key = (database_id, hour, statement.sql[: limits.CACHED_SQL_CHARACTERS])
             self._totals[key] = self._totals.pop(key, QueryTotals()) + _totals_of_one_execution(rows)

@@ -77,7 +77,7 @@ async def read_body(request: Request, max_body_bytes: int = limits.HTTP_BODY_BYT
     return bytes(body)
 
 
-async def run_off_loop_if_large(job: Callable[[], T], size: int) -> T:
+async def run_in_thread_if_large(job: Callable[[], T], size: int) -> T:
     """Call `job` and return its result.
 
     If `size` is large, use a thread, so that other requests can proceed.

@@ -10,7 +10,7 @@ import msgspec
 from raylite.policies import limits
 from raylite.policies.query import Answer, Dialect, Mode, Rows, Statement, Value
 from raylite.policies.session import FIRST_PRIMARY, PRIMARY_ONLY_STATE, SessionState, begin
-from raylite.router.execution.results import TimedAnswer
+from raylite.router.execution.results import TimedResponse
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.http.ports import TargetDatabase
 from raylite.router.http.requests import StatementGroup
@@ -29,19 +29,19 @@ class RequestSession:
     """
 
     def __init__(self, target: TargetDatabase, constraint: str | None, *, may_write: bool = True) -> None:
-        self._has_session = constraint is not None
-        self._asker = open_session(target, constraint, Dialect.D1, may_write=may_write)
+        self._client_requested_session = constraint is not None
+        self._query_runner = open_session(target, constraint, Dialect.D1, may_write=may_write)
 
-    async def run(self, groups: Sequence[StatementGroup]) -> TimedAnswer:
+    async def run(self, groups: Sequence[StatementGroup]) -> TimedResponse:
         """Run the statements in one transaction, or a lone statement without one.
 
         Raises the query's error.
         """
         statements = tuple([statement for group in groups for statement in group.statements])
         mode = (
-            Mode.RUN if len(statements) == 1 and not _may_have_or_fail_clause(statements[0]) else Mode.BATCH
+            Mode.RUN if len(statements) == 1 and not _may_use_on_conflict_fail(statements[0]) else Mode.BATCH
         )
-        return await self._asker.run_query(mode, statements, None)
+        return await self._query_runner.run_query(mode, statements, None)
 
     @property
     def bookmark(self) -> str:
@@ -50,9 +50,9 @@ class RequestSession:
         If the outcome of a write is unknown, this is `first-primary`, so that the client's next request goes
         to the primary.
         """
-        if not self._has_session:
+        if not self._client_requested_session:
             return ""
-        return FIRST_PRIMARY if self._asker.doubts else self._asker.state.text
+        return FIRST_PRIMARY if self._query_runner.doubts else self._query_runner.state.text
 
 
 def open_session(
@@ -67,7 +67,7 @@ def open_session(
     return SessionAsker(target.router, target.database_id, seconds, state, dialect, only_reads=not may_write)
 
 
-def _may_have_or_fail_clause(statement: Statement) -> bool:
+def _may_use_on_conflict_fail(statement: Statement) -> bool:
     """Return whether the statement may use SQLite's OR FAIL conflict clause.
 
     After a failure, SQLite keeps the rows that such a statement has already changed, but Cloudflare D1 keeps none.
@@ -89,7 +89,7 @@ _BLOB_CHUNK_BYTES: Final = 64 << 10
 _LARGE_RESULT_BYTES: Final = 80_000
 
 
-def estimate_response_bytes(asked: TimedAnswer) -> int:
+def estimate_response_bytes(asked: TimedResponse) -> int:
     """Estimate the size of a query's JSON response.
 
     For a result with many cells, the values are not inspected.
@@ -104,7 +104,7 @@ def estimate_response_bytes(asked: TimedAnswer) -> int:
 
 
 def format_results(
-    asked: TimedAnswer, groups: Sequence[StatementGroup], results_format: str
+    asked: TimedResponse, groups: Sequence[StatementGroup], results_format: str
 ) -> list[dict[str, object]]:
     """Format a query's results as Cloudflare D1's JSON, with one result for each SQL string of the request.
 

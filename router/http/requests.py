@@ -26,7 +26,7 @@ from raylite.router.http.error_text import (
     RefusedQuery,
 )
 
-_BYTE_RANGE: Final = range(256)
+_VALID_BYTE_VALUES: Final = range(256)
 _SURROGATE_PATTERN: Final = re.compile("[\ud800-\udfff]")
 _HIGH_SURROGATE_ESCAPE: Final = rb"\\u[dD][89abAB][0-9a-fA-F]{2}"
 _LOW_SURROGATE_ESCAPE: Final = rb"\\u[dD][c-fC-F][0-9a-fA-F]{2}"
@@ -169,7 +169,7 @@ def _to_sqlite_value(value: object) -> Value:
 def _to_blob(value: object) -> Value:
     if not _is_list(value):
         raise RefusedQuery(_BAD_PARAMETER_MESSAGE)
-    numbers = [one for one in value if type(one) is int and one in _BYTE_RANGE]
+    numbers = [one for one in value if type(one) is int and one in _VALID_BYTE_VALUES]
     if len(numbers) != len(value):
         raise RefusedQuery(_BAD_PARAMETER_MESSAGE)
     return _checked_value_size(bytes(numbers), len(value))

@@ -13,7 +13,7 @@ from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, Overlo
 from raylite.policies.tokens import Scope, Token, parse_token
 from raylite.router.http.ports import Leave
 
-_MIN_REFRESH_SECONDS = 0.2
+_MIN_TOKEN_FETCH_INTERVAL_SECONDS = 0.2
 
 
 class TokenAuthorizer:
@@ -34,10 +34,10 @@ class TokenAuthorizer:
     ) -> None:
         self._fetch_tokens, self._look_up_database_id = fetch, database_id
         self._tokens: dict[str, Token] = {}
-        self._has_fetched = False
+        self._has_fetched_tokens = False
         self._fetch_started_at = float("-inf")
         self._fetch_lock = asyncio.Lock()
-        self._waiter_counts_by_token_id: Counter[str] = Counter()
+        self._refresh_waiters_by_token_id: Counter[str] = Counter()
 
     async def refresh_forever(self) -> None:
         """Refresh the cached tokens periodically until cancelled."""
@@ -88,31 +88,31 @@ class TokenAuthorizer:
         slots of known ones. Requests with the same token count as one, while they leave half of the slots to
         others.
         """
-        others = self._waiter_counts_by_token_id.keys() - {token_id}
+        others = self._refresh_waiters_by_token_id.keys() - {token_id}
         if (
-            self._waiter_counts_by_token_id.total() >= limits.HTTP_REQUESTS // 2
+            self._refresh_waiters_by_token_id.total() >= limits.HTTP_REQUESTS // 2
             or len(others) >= limits.HTTP_STRANGERS
         ):
-            waiting = self._waiter_counts_by_token_id.total()
+            waiting = self._refresh_waiters_by_token_id.total()
             raise Overloaded(
                 f"too many requests ({waiting}) are waiting for the gateway to validate their tokens",
                 waiting,
             )
         called_at = time.monotonic()
-        self._waiter_counts_by_token_id[token_id] += 1
+        self._refresh_waiters_by_token_id[token_id] += 1
         try:
             async with self._fetch_lock:
                 if self._fetch_started_at > called_at:
-                    if not self._has_fetched:
+                    if not self._has_fetched_tokens:
                         raise Unreachable("the registry", "the gateway could not load the list of API tokens")
                     return
-                await asyncio.sleep(self._fetch_started_at + _MIN_REFRESH_SECONDS - called_at)
+                await asyncio.sleep(self._fetch_started_at + _MIN_TOKEN_FETCH_INTERVAL_SECONDS - called_at)
                 self._fetch_started_at = time.monotonic()
                 try:
                     self._tokens = {one.token_id: one for one in await self._fetch_tokens()}
-                    self._has_fetched = True
+                    self._has_fetched_tokens = True
                 except Error:
-                    if not self._has_fetched:  # report the outage instead of calling the token invalid
+                    if not self._has_fetched_tokens:  # report the outage instead of calling the token invalid
                         raise
         finally:
-            self._waiter_counts_by_token_id -= Counter((token_id,))
+            self._refresh_waiters_by_token_id -= Counter((token_id,))

@@ -19,7 +19,7 @@ _cursor_tasks: Final[set[asyncio.Task[None]]] = set()
 """References to the running tasks of all cursors, because an event loop holds its tasks only weakly."""
 
 
-class BatchFetcher:
+class CursorBatchFetcher:
     """Prefetches the row batches of one server-side cursor, and renews the cursor's lease.
 
     All methods must be called on the router's event loop.
@@ -132,7 +132,7 @@ class BatchFetcher:
             except CursorLost:
                 raise
             except (Unavailable, OutcomeUnknown) as error:
-                give_up_at = give_up_at or loop.time() + limits.CURSOR_RETRY_SECONDS
+                give_up_at = give_up_at or loop.time() + limits.CURSOR_RECONNECT_TIMEOUT_SECONDS
                 if loop.time() >= give_up_at:
                     raise CursorLost(self._database_name, error.summary) from None
                 await asyncio.sleep(limits.RETRY_DELAY_SECONDS)

@@ -21,15 +21,15 @@ class Route(msgspec.Struct, frozen=True):
         database_id: The database's id.
         primary: The primary's actor.
         actors_nearest_first: The actors that can serve a read, best first. The list includes the primary.
-        is_nearest_actor_hosted: Whether the first of `actors_nearest_first` runs in a host. Only the host may then open
-            its database file.
+        is_nearest_actor_in_shared_host: Whether the first of `actors_nearest_first` runs in a host. Only the host may
+            then open its database file.
         on_demand_replica_region: The region of a nearer replica that a session read should start, or "".
     """
 
     database_id: str
     primary: str
     actors_nearest_first: list[str]
-    is_nearest_actor_hosted: bool = False
+    is_nearest_actor_in_shared_host: bool = False
     on_demand_replica_region: str = ""
 
     @classmethod
@@ -99,7 +99,7 @@ class Transport(Protocol):
         ...
 
 
-class ReadResult(Protocol):
+class InProcessReadResult(Protocol):
     """The rows that an in-process read returned."""
 
     @property
@@ -111,7 +111,7 @@ class ReadResult(Protocol):
 class ReplicaFile(Protocol):
     """The database file of a replica on this node, which the client reads in its own process."""
 
-    def read(self, query: Query, seen: Bookmark | None) -> tuple[ReadResult, Bookmark] | None:
+    def read(self, query: Query, seen: Bookmark | None) -> tuple[InProcessReadResult, Bookmark] | None:
         """Run a read-only query, and return its rows with a bookmark at least as new as the state that was read.
 
         Return None if the file may be older than `seen`, or if the query must go to an actor for another reason.

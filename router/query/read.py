@@ -51,7 +51,7 @@ def try_read_on_calling_thread(
     if (
         route is None
         or route.database_id != query.database
-        or not destination.read_speed_hints.is_fast(query.statements)
+        or not destination.fast_statement_cache.is_fast(query.statements)
     ):
         return None
     began, answer, span = boottime(), None, None
@@ -72,7 +72,7 @@ def try_read_on_calling_thread(
         seconds = min(query.seconds, limits.BLOCKING_SOCKET_READ_TIMEOUT_SECONDS)
         brief = msgspec.structs.replace(query, seconds=seconds)
         answer = destination.transport.send_read_blocking(
-            actor, brief, seconds + limits.RESPONSE_GRACE_SECONDS
+            actor, brief, seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
         )
     if answer is None:
         return None  # the span is dropped, because the request that follows has its own
@@ -80,7 +80,7 @@ def try_read_on_calling_thread(
         span.end()
     took_ms = 1000 * (boottime() - began)
     if took_ms >= limits.FAST_READ_THRESHOLD_MS:  # a faster response cannot change the hint
-        destination.read_speed_hints.record_durations(query.statements, answer.results)
+        destination.fast_statement_cache.record_durations(query.statements, answer.results)
     return Reply(answer, attempts, took_ms)
 
 
@@ -91,7 +91,7 @@ class ReadRequest(QueryRequest):
     """
 
     _is_cancelled = False
-    _request_resent_to_writer: QueryRequest | None = None
+    _write_connection_request: QueryRequest | None = None
 
     def __init__(
         self,
@@ -112,13 +112,13 @@ class ReadRequest(QueryRequest):
 
         It has an idempotency key only if it turned out to write, and was resent as a write.
         """
-        return self._query if self._request_resent_to_writer is None else self._request_resent_to_writer.query
+        return self._query if self._write_connection_request is None else self._write_connection_request.query
 
     def cancel(self) -> None:
         """Ask the server to interrupt the query, and never resend it as a write. See `QueryRequest.cancel`."""
         self._is_cancelled = True
-        if self._request_resent_to_writer is not None:
-            self._request_resent_to_writer.cancel()
+        if self._write_connection_request is not None:
+            self._write_connection_request.cancel()
         elif (
             self._query.watch is None or not self._query.watch.after
         ):  # a waiting poll has nothing to interrupt
@@ -128,8 +128,8 @@ class ReadRequest(QueryRequest):
         """Cancel the query and stop all retries, even if the query has been resent as a write."""
         await (
             super().cancel_and_stop_retries()
-            if self._request_resent_to_writer is None
-            else self._request_resent_to_writer.cancel_and_stop_retries()
+            if self._write_connection_request is None
+            else self._write_connection_request.cancel_and_stop_retries()
         )
 
     def _choose_first_actor(self, route: Route) -> str:
@@ -158,15 +158,17 @@ class ReadRequest(QueryRequest):
         if isinstance(answer, Answer):
             super()._finish(answer)
             if self._query.expect_read and not self._query.at:
-                self._routing_state.read_speed_hints.record_durations(self._query.statements, answer.results)
+                self._routing_state.fast_statement_cache.record_durations(
+                    self._query.statements, answer.results
+                )
         elif answer == NEEDS_WRITER:
-            self._resend_to_writer()
+            self._resend_to_write_connection()
         else:
             super()._finish(answer)
 
-    def _resend_to_writer(self) -> None:
+    def _resend_to_write_connection(self) -> None:
         query, destination = self._query, self._routing_state
-        destination.read_speed_hints.mark_slow(query.statements)
+        destination.fast_statement_cache.mark_slow(query.statements)
         if self._is_cancelled or self.reply.done():
             self._fail(Cancelled("the query"))
             return
@@ -176,13 +178,13 @@ class ReadRequest(QueryRequest):
         if query.at or query.only_reads:
             # The server rejects a write in such a query with or without the flag, so it is still a read.
             query = msgspec.structs.replace(query, primary=True)
-            self._request_resent_to_writer = ReadRequest(query, destination, expect_read=False)
+            self._write_connection_request = ReadRequest(query, destination, expect_read=False)
         elif self._write_permit is None or self._write_permit.try_claim():
-            self._request_resent_to_writer = WriteRequest(query, destination)
+            self._write_connection_request = WriteRequest(query, destination)
         else:
             self._fail(Cancelled("the query"))
             return
-        self._request_resent_to_writer.take_over_from_read_request(self)
+        self._write_connection_request.take_over_from_read_request(self)
 
     async def _retry_until_response(self) -> Answer | Failure:
         answer = None

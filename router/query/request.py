@@ -33,7 +33,7 @@ from raylite.policies.sql.hints import FastStatementCache
 from raylite.router.query.ports import Reply, Route, RouteDirectory, Transport
 
 RETRY_BACKOFF: Final = Backoff(0.02, 0.5)
-SEE_STATUS_ADVICE: Final = "Run `raylite status` to see why the database is unavailable"
+CHECK_RAYLITE_STATUS_ADVICE: Final = "Run `raylite status` to see why the database is unavailable"
 SHUTDOWN_REASON: Final = "the client shut down before the response arrived"
 
 _ERRORS_RETRIED_UNTIL_DEADLINE: Final = (Unreachable, NotPrimary, Interrupted)
@@ -61,14 +61,14 @@ class DatabaseRoutingState:
         name: The database's name.
         transport: Sends the queries.
         route_directory: Finds the routes.
-        read_speed_hints: Which reads were fast when they last ran.
+        fast_statement_cache: Which reads were fast when they last ran.
         newest_bookmark: The newest bookmark in any response so far, or "".
     """
 
     name: str
     transport: Transport
     route_directory: RouteDirectory
-    read_speed_hints: FastStatementCache
+    fast_statement_cache: FastStatementCache
     newest_bookmark: str = ""
 
 
@@ -83,7 +83,7 @@ class QueryRequest(abc.ABC):
     """
 
     _attempt_count = 0
-    _brief_retry_deadline = 0.0
+    _transient_error_retry_deadline = 0.0
     _was_unreachable = False
     _route: Route | None = None
     _first_attempt: AttemptFuture | None = None
@@ -221,7 +221,7 @@ class QueryRequest(abc.ABC):
 
     async def _run_retries(self) -> None:
         try:
-            async with asyncio.timeout_at(self._deadline + limits.RESPONSE_GRACE_SECONDS):
+            async with asyncio.timeout_at(self._deadline + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS):
                 outcome: Answer | Failure | Error = await self._retry_until_response()
         except TimeoutError:
             outcome = self._deadline_exceeded_error()
@@ -284,10 +284,10 @@ class QueryRequest(abc.ABC):
         """Return whether an error is temporary, so that the query can be retried on the actor that rejected it."""
         if isinstance(error, _ERRORS_RETRIED_BRIEFLY):
             # The time counts from the first such error, because a slow start may have used it up otherwise.
-            self._brief_retry_deadline = (
-                self._brief_retry_deadline or self._loop.time() + limits.CONFIRM_SECONDS
+            self._transient_error_retry_deadline = (
+                self._transient_error_retry_deadline or self._loop.time() + limits.CONFIRM_SECONDS
             )
-            return self._loop.time() < self._brief_retry_deadline
+            return self._loop.time() < self._transient_error_retry_deadline
         return isinstance(error, _ERRORS_RETRIED_UNTIL_DEADLINE)
 
     async def _back_off(self, failures: int) -> None:
@@ -311,7 +311,7 @@ class QueryRequest(abc.ABC):
         if not isinstance(last, _ERRORS_REPORTED_AS_TIMEOUT):
             return last
         reason = f"the query timed out after {self._query.seconds:g} s. Last error: {last.summary}"
-        return self._unreachable_error(reason, f"{SEE_STATUS_ADVICE}, then try again.")
+        return self._unreachable_error(reason, f"{CHECK_RAYLITE_STATUS_ADVICE}, then try again.")
 
     def _unreachable_error(self, reason: str, advice: str = "") -> Unreachable:
         return Unreachable(f"database {self._routing_state.name!r}", reason, advice)

@@ -36,7 +36,7 @@ from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Failure, Mode,
 from raylite.policies.retry import AttemptEvent, WriteAttemptState
 from raylite.router.query.ports import Route
 from raylite.router.query.request import (
-    SEE_STATUS_ADVICE,
+    CHECK_RAYLITE_STATUS_ADVICE,
     SHUTDOWN_REASON,
     DatabaseRoutingState,
     QueryRequest,
@@ -86,7 +86,7 @@ class WriteRequest(QueryRequest):
 
     _retry_state = WriteAttemptState.NOT_APPLIED
     _in_doubt_reason = "the response to an earlier attempt at this write was lost"
-    _awaited_actor = ""
+    _actor_of_pending_attempt = ""
 
     def __init__(self, query: Query, destination: DatabaseRoutingState) -> None:
         key, since = query.key, query.since
@@ -136,12 +136,15 @@ class WriteRequest(QueryRequest):
 
         Return the final response, return None to retry, or raise the final error.
         """
-        self._retry_state, self._awaited_actor = self._retry_state.next_state(AttemptEvent.SENT), actor
+        self._retry_state, self._actor_of_pending_attempt = (
+            self._retry_state.next_state(AttemptEvent.SENT),
+            actor,
+        )
         try:
             outcome: Answer | Failure | Error = await response
         except Error as raised:
             outcome = raised
-        self._awaited_actor = ""
+        self._actor_of_pending_attempt = ""
         if isinstance(outcome, Answer):
             self._retry_state = self._retry_state.next_state(AttemptEvent.ANSWERED)
             return outcome
@@ -178,15 +181,16 @@ class WriteRequest(QueryRequest):
     def _timeout_error(self) -> Error:
         if not self._retry_state.is_outcome_unknown:
             return super()._timeout_error()
-        error = self._outcome_unknown_error(f"{self._in_doubt_reason}. {SEE_STATUS_ADVICE}")
+        error = self._outcome_unknown_error(f"{self._in_doubt_reason}. {CHECK_RAYLITE_STATUS_ADVICE}")
         error.__cause__ = self._last_error
         return error
 
     def _deadline_exceeded_error(self) -> Error:
-        if not self._awaited_actor:
+        if not self._actor_of_pending_attempt:
             return self._timeout_error()
         return self._outcome_unknown_error(
-            f"{self._awaited_actor} did not respond within {self._query.seconds:g} s. {SEE_STATUS_ADVICE}"
+            f"{self._actor_of_pending_attempt} did not respond within "
+            f"{self._query.seconds:g} s. {CHECK_RAYLITE_STATUS_ADVICE}"
         )
 
     def _shutdown_error(self) -> Error:

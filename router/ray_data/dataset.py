@@ -1,4 +1,4 @@
-"""Builds the Ray Dataset for a `ReadPlan`, with one task that reads each partition in its assigned region.
+"""Builds the Ray Dataset for a `PartitionedReadPlan`, with one task that reads each partition in its assigned region.
 
 Needs the `data` extra.
 """
@@ -16,7 +16,13 @@ from ray.data.datasource import Datasource, ReadTask
 
 from raylite.policies.query import Value
 from raylite.router.client import api
-from raylite.router.ray_data.partitions import Column, ColumnKind, PartitionQuery, ReadPlan, read_partition
+from raylite.router.ray_data.partitions import (
+    Column,
+    ColumnKind,
+    PartitionedReadPlan,
+    PartitionQuery,
+    read_partition,
+)
 
 _ARROW_TYPES: Final[dict[ColumnKind, Any]] = {
     ColumnKind.NULL: pa.null(),
@@ -28,9 +34,11 @@ _ARROW_TYPES: Final[dict[ColumnKind, Any]] = {
 
 
 class ReadPlanDatasource(Datasource):
-    """A Ray datasource with one read task for each partition of a `ReadPlan`, regardless of Ray's parallelism."""
+    """A Ray datasource with one read task for each partition of a `PartitionedReadPlan`, regardless of Ray's
+    parallelism.
+    """
 
-    def __init__(self, plan: ReadPlan) -> None:
+    def __init__(self, plan: PartitionedReadPlan) -> None:
         super().__init__()  # type: ignore[no-untyped-call] # Ray leaves it untyped
         self._plan = plan
 
@@ -43,7 +51,7 @@ class ReadPlanDatasource(Datasource):
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
-        """Return one Ray read task for each partition of the `ReadPlan`."""
+        """Return one Ray read task for each partition of the `PartitionedReadPlan`."""
         return [self._build_read_task(part) for part in self._plan.partitions]
 
     def _build_read_task(self, part: PartitionQuery) -> ReadTask:
@@ -51,8 +59,8 @@ class ReadPlanDatasource(Datasource):
         return ReadTask(partial(_read_partition_as_tables, self._plan, part), metadata)
 
 
-def dataset_from_plan(plan: ReadPlan, options: dict[str, Any]) -> ray.data.Dataset:
-    """Return a Ray Dataset that reads the partitions of a `ReadPlan`.
+def dataset_from_plan(plan: PartitionedReadPlan, options: dict[str, Any]) -> ray.data.Dataset:
+    """Return a Ray Dataset that reads the partitions of a `PartitionedReadPlan`.
 
     `options` are passed to `ray.data.read_datasource`.
     """
@@ -72,6 +80,6 @@ def rows_to_arrow_table(
     return pa.Table.from_arrays(arrays, [str(one) for one in names])
 
 
-def _read_partition_as_tables(plan: ReadPlan, part: PartitionQuery) -> Iterable[pa.Table]:
+def _read_partition_as_tables(plan: PartitionedReadPlan, part: PartitionQuery) -> Iterable[pa.Table]:
     names, *rows = read_partition(plan, part, api.connect(plan.database, region=part.region or None))
     return [rows_to_arrow_table(plan.columns, names, rows)]

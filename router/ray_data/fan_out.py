@@ -21,11 +21,11 @@ from raylite.router.admin.matching import (
     with_retries,
 )
 from raylite.router.client import api
-from raylite.router.execution.results import answer_or_raise
+from raylite.router.execution.results import unwrap_reply
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.ray_data.schema import FanOutSummary, check_distinct_column_names
 
-CHUNK_BYTES: Final = 4 << 20
+MAX_RESULT_CHUNK_BYTES: Final = 4 << 20
 """The maximum size of the encoded rows in one `EncodedResultChunk`, unless a single row is larger.
 
 Decoded rows take several times as much memory.
@@ -88,7 +88,9 @@ async def split_into_name_ranges(pattern: str, parallelism: int) -> list[Databas
     ]
 
 
-def query_name_range(fan_out: FanOutQuery, names: DatabaseNameRange) -> Generator[EncodedResultChunk]:
+def query_databases_in_name_range(
+    fan_out: FanOutQuery, names: DatabaseNameRange
+) -> Generator[EncodedResultChunk]:
     """Query the databases in a range of names, and yield their rows as chunks. The last chunk may have no rows.
 
     A failure is recorded in the summary. It ends the range, unless `fan_out.skip_failed_databases` is set.
@@ -110,7 +112,7 @@ def query_name_range(fan_out: FanOutQuery, names: DatabaseNameRange) -> Generato
                 break
             summary.add_rows(database, result.columns, result.rows)
             for piece in _encode_rows(database, result.columns, result.rows):
-                if pieces and size + len(piece) > CHUNK_BYTES:
+                if pieces and size + len(piece) > MAX_RESULT_CHUNK_BYTES:
                     yield _encode_result_chunk(summary, pieces)
                     summary, pieces, size = FanOutSummary(), [], 0
                 pieces.append(msgspec.Raw(piece))
@@ -132,7 +134,7 @@ async def _query_database(fan_out: FanOutQuery, entry: DatabaseEntry) -> tuple[s
     assert isinstance(session, SessionAsker)
 
     async def attempt() -> Rows:
-        rows = answer_or_raise(await session.router.run_query(query)).answer.results[0]
+        rows = unwrap_reply(await session.router.run_query(query)).answer.results[0]
         check_distinct_column_names(rows.columns)
         return rows
 
@@ -147,10 +149,10 @@ def _encode_rows(database: str, columns: tuple[str, ...], rows: list[tuple[Value
     if not rows:
         return
     encoded = msgspec.msgpack.encode(DatabaseRows(database, columns, rows))
-    if len(encoded) <= CHUNK_BYTES or len(rows) == 1:
+    if len(encoded) <= MAX_RESULT_CHUNK_BYTES or len(rows) == 1:
         yield encoded
         return
-    step = max(1, len(rows) // (len(encoded) // CHUNK_BYTES + 1))
+    step = max(1, len(rows) // (len(encoded) // MAX_RESULT_CHUNK_BYTES + 1))
     del encoded
     for start in range(0, len(rows), step):
         yield from _encode_rows(database, columns, rows[start : start + step])

@@ -18,7 +18,12 @@ from ray.data.datasource import Datasource, ReadTask
 
 from raylite.policies.query import Value
 from raylite.router.ray_data.dataset import rows_to_arrow_table
-from raylite.router.ray_data.fan_out import DatabaseNameRange, FanOutQuery, decode_rows, query_name_range
+from raylite.router.ray_data.fan_out import (
+    DatabaseNameRange,
+    FanOutQuery,
+    decode_rows,
+    query_databases_in_name_range,
+)
 from raylite.router.ray_data.partitions import Column
 from raylite.router.ray_data.schema import FanOutSummary
 
@@ -42,7 +47,7 @@ class FanOutSource(Datasource):
         """Return one Ray read task for each range of database names."""
         metadata = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
         return [
-            ReadTask(partial(read_chunks, self._fan_out_query, names), metadata)
+            ReadTask(partial(read_result_chunks, self._fan_out_query, names), metadata)
             for names in self._database_name_ranges
         ]
 
@@ -59,7 +64,7 @@ def execute(
         source, override_num_blocks=len(ranges), **options
     ).materialize()
     summary = FanOutSummary()
-    for row in _map_blocks(chunks, _select_summaries, options).iter_rows():
+    for row in _map_blocks(chunks, _select_summary_column, options).iter_rows():
         summary.merge(msgspec.msgpack.decode(row["summary"], type=FanOutSummary))
     return chunks, summary
 
@@ -76,9 +81,9 @@ def to_typed_dataset(
     return _map_blocks(chunks, partial(chunks_to_tables, columns), options)
 
 
-def read_chunks(fan_out: FanOutQuery, names: DatabaseNameRange) -> Iterator[pa.Table]:
+def read_result_chunks(fan_out: FanOutQuery, names: DatabaseNameRange) -> Iterator[pa.Table]:
     """Query one range of databases, and yield each encoded result chunk as a one-row Arrow table."""
-    for chunk in query_name_range(fan_out, names):
+    for chunk in query_databases_in_name_range(fan_out, names):
         arrays = [pa.array([one], pa.large_binary()) for one in (chunk.encoded_summary, chunk.encoded_rows)]
         yield pa.Table.from_arrays(arrays, ["summary", "pieces"])
 
@@ -100,7 +105,7 @@ def chunks_to_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[
             yield rows_to_arrow_table(columns, [one.name for one in columns], rows)
 
 
-def _select_summaries(chunks: pa.Table) -> pa.Table:
+def _select_summary_column(chunks: pa.Table) -> pa.Table:
     return chunks.select(["summary"])
 
 

@@ -61,7 +61,7 @@ class PartitionQuery(msgspec.Struct, frozen=True):
     region: str
 
 
-class ReadPlan(msgspec.Struct, frozen=True):
+class PartitionedReadPlan(msgspec.Struct, frozen=True):
     """The queries that together read all rows of a result from one database.
 
     Attributes:
@@ -77,7 +77,7 @@ class ReadPlan(msgspec.Struct, frozen=True):
 
 def plan(
     database: Database, sql: str, params: Sequence[Value], count: int, column: str, regions: Sequence[str]
-) -> ReadPlan:
+) -> PartitionedReadPlan:
     """Split the current result of `sql` into at most `count` partitions, assigned to `regions` in rotation.
 
     `column` names the partition column, or is "" for the first numeric one. For several parts, the primary scans the
@@ -92,7 +92,7 @@ def plan(
     bookmark, given = _newest_bookmark(database), tuple(params)
     inner = f"SELECT * FROM (\n{sql.rstrip().rstrip(';')}\n)"
     if count == 1:
-        return ReadPlan(
+        return PartitionedReadPlan(
             database.name, bookmark, (PartitionQuery(inner, given, regions[0] if regions else ""),)
         )
     # The primary uploads this state to cold storage, where the replicas find it.
@@ -103,10 +103,10 @@ def plan(
             partition_conditions(_partition_column(columns, column), count)
         )
     ]
-    return ReadPlan(database.name, bookmark, tuple(parts), columns)
+    return PartitionedReadPlan(database.name, bookmark, tuple(parts), columns)
 
 
-def read_partition(plan: ReadPlan, part: PartitionQuery, database: Database) -> list[list[Value]]:
+def read_partition(plan: PartitionedReadPlan, part: PartitionQuery, database: Database) -> list[list[Value]]:
     """Read one partition from the nearest primary or replica. Return the column names, followed by the rows."""
     source: Session | Past = (
         database.with_session(plan.bookmark)
@@ -197,7 +197,7 @@ def partition_conditions(column: Column, count: int) -> list[tuple[str, tuple[Nu
 
     Each row meets exactly one of the conditions.
     """
-    it, cuts = quote_identifier(column.name), _range_bounds(column, count)
+    it, cuts = quote_identifier(column.name), _partition_boundaries(column, count)
     if not cuts:
         return [("", ())]
     between = [(f"WHERE {it} >= ? AND {it} < ?", pair) for pair in pairwise(cuts)]
@@ -208,7 +208,7 @@ def partition_conditions(column: Column, count: int) -> list[tuple[str, tuple[Nu
     ]
 
 
-def _range_bounds(column: Column, count: int) -> list[Number]:
+def _partition_boundaries(column: Column, count: int) -> list[Number]:
     """Return the values, in ascending order, that divide a column's range into at most `count` equal partitions."""
     low, high = column.min_value, column.max_value
     if low is None or high is None:

@@ -22,7 +22,7 @@ from raylite.router.ray_data.fan_out import FanOutQuery, split_into_name_ranges
 if TYPE_CHECKING:
     import ray.data
 
-MAX_TASKS: Final = 64
+MAX_READ_TASKS: Final = 64
 """The maximum number of read tasks of one `query_all`.
 
 Together with `CONCURRENT_QUERIES_PER_TASK`, this keeps the number of databases in use well below the default capacity
@@ -80,8 +80,8 @@ def query_all(
     """
     if not isinstance(pattern, str):
         raise ParameterError(f"the pattern must be a str, not {pattern!r}")
-    if not isinstance(parallelism, int) or not 1 <= parallelism <= MAX_TASKS:
-        raise ParameterError(f"parallelism must be between 1 and {MAX_TASKS}, not {parallelism!r}")
+    if not isinstance(parallelism, int) or not 1 <= parallelism <= MAX_READ_TASKS:
+        raise ParameterError(f"parallelism must be between 1 and {MAX_READ_TASKS}, not {parallelism!r}")
     if not isinstance(database_column, str) or not database_column:
         raise ParameterError(f"database_column must be a column name, not {database_column!r}")
     statement = build_validated_statement(Mode.RUN, sql, to_sqlite_values(params))

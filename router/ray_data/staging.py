@@ -31,14 +31,14 @@ from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
 from raylite.router.features.files import loading
 from raylite.router.features.files.tables.batches import ColumnBatch, RowEncoder, ValueKinds
-from raylite.router.features.files.tables.options import Loaded, ReadOptions
-from raylite.router.features.files.tables.target import COLUMNS_SQL, TargetTable, check_table_name
+from raylite.router.features.files.tables.options import Loaded, TableLoadOptions
+from raylite.router.features.files.tables.target import DESCRIBE_COLUMNS_SQL, TargetTable, check_table_name
 
 T = TypeVar("T")
 
 _RETRY_BACKOFF: Final = Backoff(0.1, 2.0)
-_ID_BYTES: Final = 12
-_STAGING_TABLE_GLOB: Final = STAGING_TABLE_PREFIX + "[0-9a-f]" * (2 * _ID_BYTES)
+_RANDOM_ID_BYTES: Final = 12
+_STAGING_TABLE_GLOB: Final = STAGING_TABLE_PREFIX + "[0-9a-f]" * (2 * _RANDOM_ID_BYTES)
 _STAGING_TABLES_SQL: Final = (
     f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{_STAGING_TABLE_GLOB}'"
 )
@@ -60,14 +60,14 @@ class StagingTable:
     It holds no connection, so it can be pickled for tasks.
     """
 
-    def __init__(self, database: Database, table: str, options: ReadOptions | None = None) -> None:
+    def __init__(self, database: Database, table: str, options: TableLoadOptions | None = None) -> None:
         """Create the staging table, and drop those that other drivers have abandoned."""
         check_table_name(table)
-        self.name = STAGING_TABLE_PREFIX + machine.token_hex(_ID_BYTES)
+        self.name = STAGING_TABLE_PREFIX + machine.token_hex(_RANDOM_ID_BYTES)
         self.target_table = TargetTable(
-            table, _call_with_retries(database.prepare(InternalSqlText(COLUMNS_SQL)).bind(table).raw)
+            table, _call_with_retries(database.prepare(InternalSqlText(DESCRIBE_COLUMNS_SQL)).bind(table).raw)
         )
-        self.options = options or ReadOptions()
+        self.options = options or TableLoadOptions()
         _drop_abandoned_staging_tables(database)
         create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_TABLE_COLUMNS_SQL}")
         date = database.prepare(f"INSERT OR IGNORE INTO {self.name} (attempt, number) VALUES ('started', 0)")
@@ -79,7 +79,7 @@ class StagingTable:
         After `drop`, this fails and stores nothing.
         """
         attempt, encoder, chunks = (
-            machine.token_hex(_ID_BYTES),
+            machine.token_hex(_RANDOM_ID_BYTES),
             RowEncoder(self.target_table, self.options),
             0,
         )
@@ -110,7 +110,7 @@ class StagingTable:
         imported = _call_with_retries(
             lambda: background.run(
                 loading.load_from_staging_table(database.inner.asker, load, seconds),
-                seconds + limits.BLOCKING_CALL_GRACE_SECONDS,
+                seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS,
             ),
             seconds,
         )

@@ -9,7 +9,7 @@ from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.router.client import api
 from raylite.router.client.sync import Database
 from raylite.router.execution.parameters import resolve_timeout_seconds
-from raylite.router.features.files.tables.options import Loaded, ReadOptions
+from raylite.router.features.files.tables.options import Loaded, TableLoadOptions
 from raylite.router.ray_data.staging import StagingTable
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def write_dataset(
             "`write_dataset` with Ray Data's checkpointing",
             "A restarted job would skip rows that were staged but never committed. Unset `checkpoint_config`.",
         )
-    reading = ReadOptions(types=dict(types or {}))
+    reading = TableLoadOptions(types=dict(types or {}))
     handle = database if isinstance(database, Database) else api.connect(database)
     config = handle.inner.asker.config
     seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)

@@ -26,7 +26,7 @@ from raylite.router.client import api
 from raylite.router.client.sync import Database
 
 _LOGGER: Final = logging.getLogger("ray.serve")
-_POLL_SECONDS: Final = (0.05, 0.5)
+_POLL_INTERVAL_RANGE_SECONDS: Final = (0.05, 0.5)
 """The shortest and the longest interval between polls for a task. The interval grows while the queue is empty."""
 _LEASE_SECONDS: Final = 30.0
 """How long a worker's claim on a task lasts unless the worker renews it."""
@@ -81,7 +81,7 @@ class TaskQueue(TaskProcessorAdapter):
     def __init__(self, config: TaskProcessorConfig) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # Ray's
         self._config, self._handlers = config, dict[str, Callable[..., Any]]()
-        self._workers: list[threading.Thread] = []
+        self._worker_threads: list[threading.Thread] = []
         self._stop_event = (
             threading.Event()
         )  # each set of workers has its own event, so stopped workers stay stopped
@@ -231,14 +231,14 @@ class TaskQueue(TaskProcessorAdapter):
 
     def start_consumer(self, **_: Any) -> None:
         """Start the worker threads that run tasks. Ray Serve calls this method. Keyword arguments are ignored."""
-        if self._workers:
+        if self._worker_threads:
             return
         self._stop_event = threading.Event()
         for _number in range(self._concurrency):
             work = threading.Thread(
                 target=self._run_worker_loop, args=(self._stop_event,), name="task queue", daemon=True
             )
-            self._workers.append(work)
+            self._worker_threads.append(work)
             work.start()
 
     def stop_consumer(self, timeout: float = 10.0) -> None:
@@ -250,13 +250,13 @@ class TaskQueue(TaskProcessorAdapter):
         """
         self._stop_event.set()
         until = time.monotonic() + timeout
-        while self._workers:
-            self._workers.pop().join(max(0.0, until - time.monotonic()))
+        while self._worker_threads:
+            self._worker_threads.pop().join(max(0.0, until - time.monotonic()))
 
     def _run_worker_loop(self, stopping: threading.Event) -> None:
         poll_session, pause, cleaned_at = (
             self._database.with_session(),
-            _POLL_SECONDS[0],
+            _POLL_INTERVAL_RANGE_SECONDS[0],
             -_CLEANUP_INTERVAL_SECONDS,
         )
         while not stopping.wait(pause):
@@ -271,13 +271,13 @@ class TaskQueue(TaskProcessorAdapter):
                 pause = (
                     0.0
                     if is_due and self._run_next_task()
-                    else min(2 * pause + _POLL_SECONDS[0], _POLL_SECONDS[1])
+                    else min(2 * pause + _POLL_INTERVAL_RANGE_SECONDS[0], _POLL_INTERVAL_RANGE_SECONDS[1])
                 )
             except Exception:  # usually the database is unavailable, and its tasks wait
                 _LOGGER.exception(
                     "Failed to process the task queue in database %s. Retrying.", self._database.name
                 )
-                pause = _POLL_SECONDS[1]
+                pause = _POLL_INTERVAL_RANGE_SECONDS[1]
 
     def _run_next_task(self) -> bool:
         """Claim and run one task. Return whether a task was due."""
@@ -328,7 +328,7 @@ class TaskQueue(TaskProcessorAdapter):
         """
         tell = "SELECT id, name, args, attempts FROM serve_tasks WHERE queue = ? AND status = 'STARTED' AND result = ?"
         of = (self._config.queue_name, mine)
-        while not self._stop_event.wait(_POLL_SECONDS[1]):
+        while not self._stop_event.wait(_POLL_INTERVAL_RANGE_SECONDS[1]):
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 self._database.prepare(find).bind(_LEASE_SECONDS, *of).run()
                 return self._database.prepare(InternalSqlText(tell)).bind(*of).first()
@@ -342,7 +342,7 @@ class TaskQueue(TaskProcessorAdapter):
                 self._record_attempt(task, "STARTED", None, _LEASE_SECONDS)
                 pause = _LEASE_SECONDS / 3
             except Error:
-                pause = _POLL_SECONDS[1]
+                pause = _POLL_INTERVAL_RANGE_SECONDS[1]
                 _LOGGER.exception(
                     "Failed to renew the claim on task %s. Another worker may run the task again.", task["id"]
                 )
@@ -359,7 +359,7 @@ class TaskQueue(TaskProcessorAdapter):
                 self._record_failure(task, error)
             except Error:
                 _LOGGER.exception("Failed to store the result of task %s. Retrying.", task["id"])
-                if not self._stop_event.wait(_POLL_SECONDS[1]):
+                if not self._stop_event.wait(_POLL_INTERVAL_RANGE_SECONDS[1]):
                     continue
             return
 

@@ -55,7 +55,7 @@ class ClientTransport:
         *,
         streams: bool,
     ) -> None:
-        self.region, self._peers, self._uses_direct_connections = region, peers, streams
+        self.region, self._actor_client, self._uses_direct_connections = region, peers, streams
         self._route_cache = RouteCache(routing, region, settings.regions)
         self._routing_table, self._replica_start_requester = routing, ReplicaStartRequester(peers.call)
         self._connection_pool = ConnectionPool(settings, region, peers, self._route_cache.round_trips)
@@ -88,7 +88,9 @@ class ClientTransport:
 
     async def _cancel(self, actor: str, number: int) -> None:
         with contextlib.suppress(Error):
-            await self._peers.call(actor, "cancel", number, seconds=limits.CONNECTION_CLOSE_TIMEOUT_SECONDS)
+            await self._actor_client.call(
+                actor, "cancel", number, seconds=limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
+            )
 
     async def send_transfer_request(
         self, actor: str, request: TransferRequest, seconds: float
@@ -127,10 +129,10 @@ class ClientTransport:
     async def get_route(self, name: str) -> Route:
         """Return a database's route, and wake the database if it is hibernating.
 
-        Raise the same errors as `cached_route` and `RouteCache.fetch`.
+        Raise the same errors as `cached_route` and `RouteCache.fetch_ranked_route`.
         """
         self.cached_route(name)
-        return await self._route_cache.fetch(name)
+        return await self._route_cache.fetch_ranked_route(name)
 
     async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
         """Wait at most `seconds` for a new route of a database that did not respond on the route `failed`."""
@@ -146,16 +148,16 @@ class ClientTransport:
 
     async def report_unresponsive_primary(self, name: str) -> None:
         """Tell the registry that the database's primary is not responding. Never raises."""
-        await self._routing_table.report_unresponsive_primaries(name)
+        await self._routing_table.report_unresponsive_primary(name)
 
     async def _send_as_ray_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
         """Send a request through a Ray method call to the actor or its host, instead of over a direct connection.
 
         Raise the same errors as `Transport.send_query`.
         """
-        if not (host := self._peers.host_of(actor)):
+        if not (host := self._actor_client.host_of(actor)):
             return await backends.ray_backend().send_as_ray_call(actor, payload, seconds)
-        call = route_calls_through_host(self._peers.call_actor_process, host)
+        call = route_calls_through_host(self._actor_client.call_actor_process, host)
         try:
             encoded: bytes = await call(actor, "ask", encode_payload(payload), seconds=seconds)
         except Unreachable as error:

@@ -27,7 +27,7 @@ class GuestConnection(Connection):
     It tracks its transactions and transfers, which closing would end.
     """
 
-    _last_query_at_by_transaction: dict[bytes, float] | None = None
+    _last_query_time_by_transaction: dict[bytes, float] | None = None
     """When each open transaction sent its latest query."""
     _last_transfer_at: float | None = None
     _has_sent_request = False
@@ -40,15 +40,15 @@ class GuestConnection(Connection):
         if not isinstance(message, Query):
             self._last_transfer_at = boottime()
         elif message.transaction:
-            self._last_query_at_by_transaction = self._last_query_at_by_transaction or {}
+            self._last_query_time_by_transaction = self._last_query_time_by_transaction or {}
             if message.mode in (Mode.COMMIT, Mode.ROLLBACK):
-                self._last_query_at_by_transaction.pop(message.transaction, None)
+                self._last_query_time_by_transaction.pop(message.transaction, None)
             else:
-                self._last_query_at_by_transaction[message.transaction] = boottime()
+                self._last_query_time_by_transaction[message.transaction] = boottime()
                 if (
-                    len(self._last_query_at_by_transaction) > limits.MAX_REQUESTS_PER_CONNECTION
+                    len(self._last_query_time_by_transaction) > limits.MAX_REQUESTS_PER_CONNECTION
                 ):  # abandoned ones
-                    del self._last_query_at_by_transaction[next(iter(self._last_query_at_by_transaction))]
+                    del self._last_query_time_by_transaction[next(iter(self._last_query_time_by_transaction))]
         super().send_with_callback(message, on_reply)
 
     def is_in_use(self, opened_at: float, transaction_seconds: float) -> bool:
@@ -63,7 +63,7 @@ class GuestConnection(Connection):
             )
             # A transaction that got no COMMIT or ROLLBACK has ended at its time limit.
             or any(
-                now < at + transaction_seconds for at in (self._last_query_at_by_transaction or {}).values()
+                now < at + transaction_seconds for at in (self._last_query_time_by_transaction or {}).values()
             )
         )
 

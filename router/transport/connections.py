@@ -35,26 +35,26 @@ class ConnectionPool:
     def __init__(
         self, settings: Settings, region: str, peers: PeerActorClient, round_trips: RoundTripSamples
     ) -> None:
-        self._peers, self._round_trips = peers, round_trips
-        self._identity = Identity(f"driver:{os.getpid()}", region, settings.key)
+        self._actor_client, self._round_trip_samples = peers, round_trips
+        self._client_identity = Identity(f"driver:{os.getpid()}", region, settings.key)
         self._simulated_region_delay = simulated_region_delay(settings)
         self._tls = tls_from_environment(os.environ)
         self._dial_tasks: dict[str, asyncio.Task[Connection]] = {}
         self._open_connections: dict[str, Connection] = {}
         self._ping_tasks: set[asyncio.Task[None]] = set()
         self._blocking_connections: dict[str, tuple[Endpoint, deque[BlockingConnection]]] = {}
-        self._local_connection_owner = LocalActor(self._identity, reject_request, report_crash)
+        self._client_side_actor = LocalActor(self._client_identity, reject_request, report_crash)
         self._channels = ChannelCache(settings.config.transaction_seconds)
 
     @cached_property
     def _host_connection_pool(self) -> MultiplexedSocketPool:
         return MultiplexedSocketPool(
-            self._identity,
-            self._peers.endpoint,
+            self._client_identity,
+            self._actor_client.endpoint,
             WriteBatcher(asyncio.get_running_loop()),
             tls=self._tls,
             distance=self._simulated_region_delay,
-            round_trips=self._round_trips,
+            round_trips=self._round_trip_samples,
         )
 
     def get_if_open(self, actor: str) -> Connection | None:
@@ -68,7 +68,7 @@ class ConnectionPool:
         try:
             return await asyncio.wait_for(self.get_or_dial(actor), seconds)
         except (Unreachable, TimeoutError) as error:
-            self._round_trips.discard_round_trips(actor)
+            self._round_trip_samples.discard_round_trips(actor)
             # The summary would show the node's address to HTTP clients.
             outcome = f"failed ({error.reason})" if isinstance(error, Unreachable) else "timed out"
             raise Unreachable(actor, f"the attempt to connect to this actor {outcome}") from None
@@ -93,9 +93,9 @@ class ConnectionPool:
             dial.exception()  # retrieve it, because every waiter may have timed out
 
     async def _dial(self, actor: str) -> Connection:
-        if host := self._peers.host_of(actor):
+        if host := self._actor_client.host_of(actor):
             return await self._open_channel(actor, await self._host_connection_pool.socket_to_process(host))
-        endpoint = await self._peers.endpoint(actor)
+        endpoint = await self._actor_client.endpoint(actor)
         if endpoint.host_actor:
             return await self._open_channel(
                 actor, await self._host_connection_pool.socket_to_endpoint(endpoint)
@@ -105,18 +105,18 @@ class ConnectionPool:
     async def _open_channel(self, actor: str, shared_socket: MultiplexedSocket) -> Connection:
         # After a refusal the caller refreshes its route, and with it `locations`. Asking the registry here instead
         # would cost one call for each guest of a host that has restarted.
-        connection = await shared_socket.open_channel(actor, self._local_connection_owner, GuestConnection)
+        connection = await shared_socket.open_channel(actor, self._client_side_actor, GuestConnection)
         self._channels.add(actor, connection)
         return connection
 
     async def _connect(self, actor: str, endpoint: Endpoint) -> Connection:
         connection = await connect(
-            self._identity,
+            self._client_identity,
             endpoint,
             reject_request,
             tls=self._tls,
             distance=self._simulated_region_delay,
-            connections=self._local_connection_owner.connections,
+            connections=self._client_side_actor.connections,
         )
         try:
             first_ms = 1000 * await connection.ping(limits.CONNECT_TIMEOUT_SECONDS)
@@ -127,10 +127,10 @@ class ConnectionPool:
             ) from error
         self._blocking_connections[actor], self._open_connections[actor] = (endpoint, deque()), connection
         connection.on_closed(lambda _: self._on_connection_closed(actor, connection))
-        self._round_trips.discard_round_trips(actor)
-        self._round_trips.record_round_trip(actor, first_ms)
+        self._round_trip_samples.discard_round_trips(actor)
+        self._round_trip_samples.record_round_trip(actor, first_ms)
         task = asyncio.create_task(
-            ping_until_closed(connection, partial(self._round_trips.record_round_trip, actor))
+            ping_until_closed(connection, partial(self._round_trip_samples.record_round_trip, actor))
         )
         self._ping_tasks.add(task)
         task.add_done_callback(self._ping_tasks.discard)
@@ -155,7 +155,7 @@ class ConnectionPool:
                 connection = idle.pop()
             except IndexError:
                 connection = BlockingConnection(
-                    self._identity, endpoint, self._tls, self._simulated_region_delay, seconds
+                    self._client_identity, endpoint, self._tls, self._simulated_region_delay, seconds
                 )
             answer = connection.request(query, max(0.001, deadline - boottime()))
         except Error:  # the caller retries on the event loop, which handles failures
@@ -178,7 +178,7 @@ class ConnectionPool:
             dial.cancel()
         await asyncio.gather(*dials, return_exceptions=True)
         await self._host_connection_pool.stop()
-        await self._local_connection_owner.connections.stop()
+        await self._client_side_actor.connections.stop()
         for _, idle in self._blocking_connections.values():
             _close_idle_connections(idle)
 

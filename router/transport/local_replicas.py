@@ -32,14 +32,14 @@ class _ReplicaLookup:
     """The cached result of looking for a database's replica on this node.
 
     Attributes:
-        miss_cached_until: If no replica was found, the time until which the lookup is not repeated.
-        last_actor_read_at: When a read was last sent to the actor.
+        not_found_cached_until: If no replica was found, the time until which the lookup is not repeated.
+        last_read_sent_to_actor_at: When a read was last sent to the actor.
     """
 
     actor: str
     reader: ReplicaReader | None
-    miss_cached_until: float
-    last_actor_read_at: float
+    not_found_cached_until: float
+    last_read_sent_to_actor_at: float
 
 
 class LocalReplicas:
@@ -53,7 +53,7 @@ class LocalReplicas:
     ) -> None:
         self._settings, self._routing_table, self._region = settings, routing, region
         self._lookup_cache: SqlCache[_ReplicaLookup] = SqlCache(_LOOKUP_CACHE_SIZE)
-        self._keep_awake_interval_seconds = settings.hibernate_seconds / 4 or math.inf
+        self._idle_reset_interval_seconds = settings.hibernate_seconds / 4 or math.inf
         self._read_reporter = InProcessReadReporter(call)
 
     def get(self, route: Route) -> ReplicaReader | None:
@@ -64,26 +64,26 @@ class LocalReplicas:
         In-process reads do not reset the database's idle timer. To prevent hibernation, this periodically returns
         None, which sends one read to the actor.
         """
-        if route.is_nearest_actor_hosted:
+        if route.is_nearest_actor_in_shared_host:
             return None
         actor, now, cached = (
             route.actors_nearest_first[0],
             boottime(),
             self._lookup_cache.get(route.database_id),
         )
-        if cached is not None and now - cached.last_actor_read_at > self._keep_awake_interval_seconds:
-            cached.last_actor_read_at = now
+        if cached is not None and now - cached.last_read_sent_to_actor_at > self._idle_reset_interval_seconds:
+            cached.last_read_sent_to_actor_at = now
             return None
         if cached is not None and cached.actor == actor:
             if cached.reader is not None and cached.reader.is_alive:
                 if cached.reader not in self._read_reporter.tracked_readers:
                     self._read_reporter.track_reader(cached.reader, actor, route.database_id)
                 return cached.reader
-            if now < cached.miss_cached_until:
+            if now < cached.not_found_cached_until:
                 return None
         reader, called_at = (
             self._open_replica_if_local(route.database_id, actor),
-            cached.last_actor_read_at if cached else now,
+            cached.last_read_sent_to_actor_at if cached else now,
         )
         self._lookup_cache.put(
             route.database_id,

@@ -24,7 +24,7 @@ class RegistryLookupBudget:
     """
 
     def __init__(self) -> None:
-        self._bucket_full_at: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
+        self._token_bucket_full_at_by_process: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
         self._unresponsive_reported_at: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
 
     def try_take_token(self, primary: ActorPlacement, now: float) -> bool:
@@ -33,16 +33,16 @@ class RegistryLookupBudget:
         Return False if it is empty.
         """
         process = primary.host or primary.actor
-        full_at = max(now, self._bucket_full_at.get(process, now)) + 1 / LOOKUPS_PER_SECOND
+        full_at = max(now, self._token_bucket_full_at_by_process.get(process, now)) + 1 / LOOKUPS_PER_SECOND
         if full_at - now > MAX_LOOKUP_BURST / LOOKUPS_PER_SECOND:
             return False
-        self._bucket_full_at.put(process, full_at)
+        self._token_bucket_full_at_by_process.put(process, full_at)
         return True
 
     def refund_token(self, primary: ActorPlacement) -> None:
         """Put a lookup's token back into the bucket, because the database responded after that lookup."""
-        if (process := primary.host or primary.actor) in self._bucket_full_at:
-            self._bucket_full_at[process] -= 1 / LOOKUPS_PER_SECOND
+        if (process := primary.host or primary.actor) in self._token_bucket_full_at_by_process:
+            self._token_bucket_full_at_by_process[process] -= 1 / LOOKUPS_PER_SECOND
 
     def try_claim_unresponsive_report(self, primary: ActorPlacement, now: float) -> bool:
         """Return whether the primary may be reported as unresponsive now, and if so, record the report's time.

@@ -54,7 +54,7 @@ class InProcessReadReporter:
 
     async def _send_read_counts(self, reader: ReplicaReader) -> bool:
         """Send a file's read counts to its replica. Return whether there were any reads."""
-        (actor, database_id), counts = self.tracked_readers[reader], reader.counter.take_counts()
+        (actor, database_id), counts = self.tracked_readers[reader], reader.read_statistics.take_counts()
         if counts.queries:
             with contextlib.suppress(Error):
                 await self._call_actor(

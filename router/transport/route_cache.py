@@ -28,7 +28,7 @@ class RouteCache:
     """
 
     def __init__(self, routing: RoutingTableWatcher, region: str, regions: Regions) -> None:
-        self._routing_table, self._region, self._regions = routing, region, regions
+        self._routing_table, self._client_region, self._regions = routing, region, regions
         self.ranked_routes: dict[str, Route] = {}
         self._invalidation_count = 0
         self._cached_round_trips_ms: list[Mapping[str, float]] = []
@@ -41,7 +41,7 @@ class RouteCache:
         Return None if no route is known, or if the registry and the routing actor disagree about it. Any thread may
         call this.
         """
-        changes, record = self._invalidation_count, self._routing_table.records.get(name)
+        changes, record = self._invalidation_count, self._routing_table.route_records_by_name.get(name)
         if record is None or record.has_route_conflict or (entry := record.route) is None:
             return None
         record.is_recently_used = True
@@ -53,7 +53,7 @@ class RouteCache:
             ranked.pop(name, None)
         return route
 
-    async def fetch(self, name: str) -> Route:
+    async def fetch_ranked_route(self, name: str) -> Route:
         """Return a database's ranked route, and wake the database if it is hibernating.
 
         Raise the same errors as `RoutingTableWatcher.get_route`.
@@ -71,14 +71,14 @@ class RouteCache:
             shortest_ms.append(self.round_trips.shortest_ms())
         copies = build_routing_candidates(entry, health, shortest_ms[0], routing.unresponsive_hosts)
         route = Route.from_candidates(
-            entry.database_id, entry.primary.actor, copies, routing.policy, self._region
+            entry.database_id, entry.primary.actor, copies, routing.policy, self._client_region
         )
         return msgspec.structs.replace(
             route,
-            is_nearest_actor_hosted=any(
+            is_nearest_actor_in_shared_host=any(
                 one.host for one in replicas_and_primary(entry) if one.actor == route.actors_nearest_first[0]
             ),
-            on_demand_replica_region=on_demand_replica_region(entry, self._region, self._regions),
+            on_demand_replica_region=on_demand_replica_region(entry, self._client_region, self._regions),
         )
 
     def _on_round_trip_change(self) -> None:

@@ -33,19 +33,19 @@ class RouteSubscription:
     ) -> None:
         self._call_actor, self._database_names, self._on_route_changes = call, names, apply
         self._subscription_id, self._routing_table_version, self._update_sequence_number = "", 0, 0
-        self._unsent_name_changes: dict[str, None] = {}
-        self._name_change_event = asyncio.Event()
+        self._unsent_subscription_changes: dict[str, None] = {}
+        self._database_names_changed_event = asyncio.Event()
         self.is_connected = False
 
     def on_database_added_or_removed(self, name: str) -> None:
         """Queue a subscription update for a database that was added to `names` or removed from it."""
         if self._subscription_id:  # otherwise all names are sent once there is one
-            self._unsent_name_changes[name] = None
-            self._name_change_event.set()
-            if len(self._unsent_name_changes) > 2 * len(
+            self._unsent_subscription_changes[name] = None
+            self._database_names_changed_event.set()
+            if len(self._unsent_subscription_changes) > 2 * len(
                 self._database_names
             ):  # the routing actor is down: start again when it is back
-                self._subscription_id, self._unsent_name_changes = "", {}
+                self._subscription_id, self._unsent_subscription_changes = "", {}
 
     async def poll(self) -> None:
         """Long-poll the routing actor for route changes, and apply them. Run until cancelled."""
@@ -63,11 +63,11 @@ class RouteSubscription:
                 await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
                 continue
             if changes.subscription_id != self._subscription_id:
-                self._subscription_id, self._unsent_name_changes = (
+                self._subscription_id, self._unsent_subscription_changes = (
                     changes.subscription_id,
                     dict.fromkeys(self._database_names),
                 )
-                self._name_change_event.set()
+                self._database_names_changed_event.set()
             self._routing_table_version, self.is_connected = changes.version, True
             self._on_route_changes(changes)
             await asyncio.sleep(POLL_PAUSE_SECONDS)
@@ -75,10 +75,10 @@ class RouteSubscription:
     async def send_subscription_updates(self) -> None:
         """Tell the routing actor which databases were added to the subscription or removed. Run until cancelled."""
         while True:
-            await self._name_change_event.wait()
+            await self._database_names_changed_event.wait()
             await asyncio.sleep(SUBSCRIBE_DELAY_SECONDS)
-            self._name_change_event.clear()
-            batch, self._unsent_name_changes = self._unsent_name_changes, {}
+            self._database_names_changed_event.clear()
+            batch, self._unsent_subscription_changes = self._unsent_subscription_changes, {}
             if not batch:
                 continue
             add = [name for name in batch if name in self._database_names]

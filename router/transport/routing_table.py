@@ -52,7 +52,7 @@ class RouteRecord:
         health: The health of the route's primary and replicas by actor name. It is replaced, never changed.
         is_recently_used: Whether the route was ranked or looked up since it last came up for eviction.
         has_route_conflict: Whether `route` is waiting to be checked with the registry.
-        last_published_route: The last route from the routing actor. `publication_count` counts these.
+        last_route_from_routing_actor: The last route from the routing actor. `routing_actor_update_count` counts these.
         is_confirmed_by_routing_actor: Whether the routing actor has agreed with the registry's last response.
         registry_responded_at: The time of that response.
         registry_lookup_task: The call of `Registry.wake` in flight.
@@ -65,8 +65,8 @@ class RouteRecord:
     route: RouteEntry | None = None
     health: Mapping[str, ActorHealth] = {}
     is_recently_used = has_route_conflict = False
-    last_published_route: RouteEntry | None = None
-    publication_count = 0
+    last_route_from_routing_actor: RouteEntry | None = None
+    routing_actor_update_count = 0
     is_confirmed_by_routing_actor = True
     registry_responded_at = next_recheck_at = next_immediate_retry_at = -math.inf
     registry_lookup_task: asyncio.Task[RouteEntry] | None = None
@@ -79,7 +79,7 @@ class RoutingTableWatcher:
     loop.
 
     Attributes:
-        records: The records by database name. Any thread may look one up.
+        route_records_by_name: The records by database name. Any thread may look one up.
         policy: The routing policy.
         unresponsive_hosts: The hosts that do not respond to the routing actor.
         route_change_listeners: Called with a name after its record has changed, and with None after a change that
@@ -87,8 +87,8 @@ class RoutingTableWatcher:
     """
 
     def __init__(self, settings: Settings, peers: PeerActorClient) -> None:
-        self._settings, self._peers, self._loop = settings, peers, asyncio.get_running_loop()
-        self.records: dict[str, RouteRecord] = {}
+        self._settings, self._actor_client, self._loop = settings, peers, asyncio.get_running_loop()
+        self.route_records_by_name: dict[str, RouteRecord] = {}
         self.policy: RoutingPolicy = Nearest(settings.regions)
         self.unresponsive_hosts: frozenset[str] = frozenset()
         self.route_change_listeners: list[Callable[[str | None], None]] = []
@@ -96,14 +96,16 @@ class RoutingTableWatcher:
         self._records_by_database_id: dict[str, RouteRecord] = {}
         self._recently_used_databases: deque[str] = deque()
         self._eviction_candidates: deque[str] = deque()
-        self._route_conflict_check_times: OrderedDict[str, float] = OrderedDict()
+        self._conflict_check_due_by_database: OrderedDict[str, float] = OrderedDict()
         self._route_conflict_event = asyncio.Event()
         self._lookup_budget, self._lookup_semaphore = (
             RegistryLookupBudget(),
             asyncio.Semaphore(MAX_LOOKUPS_IN_FLIGHT),
         )
-        self._dead_replicas_closed_at = -math.inf
-        self._subscription = RouteSubscription(peers.call, self.records.keys(), self._apply_route_changes)
+        self._last_dead_replica_cleanup_at = -math.inf
+        self._subscription = RouteSubscription(
+            peers.call, self.route_records_by_name.keys(), self._apply_route_changes
+        )
         self._tasks: dict[asyncio.Task[Any], None] = {
             self._loop.create_task(work): None
             for work in (
@@ -123,7 +125,7 @@ class RoutingTableWatcher:
 
         Return None if there is none, or if the registry and the routing actor disagree about it.
         """
-        record = self._records_by_database_id.get(name) or self.records.get(name)
+        record = self._records_by_database_id.get(name) or self.route_records_by_name.get(name)
         return None if record is None or record.has_route_conflict else record.route
 
     def cache_route_from_registry(self, entry: DatabaseEntry) -> None:
@@ -164,19 +166,19 @@ class RoutingTableWatcher:
 
     def on_database_responded(self, name: str) -> None:
         """Record that a database has responded again, so that its next failure causes a registry lookup at once."""
-        record = self.records.get(name)
+        record = self.route_records_by_name.get(name)
         if record is not None and record.failed_primary is not None:
             self._lookup_budget.refund_token(record.failed_primary)
             record.failed_primary, record.next_recheck_at = None, -math.inf
 
-    async def report_unresponsive_primaries(self, name: str) -> None:
+    async def report_unresponsive_primary(self, name: str) -> None:
         """Report an unresponsive primary to the registry, unless its process has just been reported. Never raise."""
         record = self._get_or_create_record(name)
         if record.route is None or self._lookup_budget.try_claim_unresponsive_report(
             record.route.primary, self._loop.time()
         ):
             await asyncio.wait([self._start_or_join_lookup(name, record)])  # the database may be hibernating
-            await self._peers.report_primary_missing(name)
+            await self._actor_client.report_primary_missing(name)
 
     async def close(self) -> None:
         """Stop polling, and cancel all lookups."""
@@ -187,10 +189,10 @@ class RoutingTableWatcher:
     # Records
 
     def _get_or_create_record(self, name: str) -> RouteRecord:
-        record = self.records.get(name)
+        record = self.route_records_by_name.get(name)
         if record is None:
             self._evict_record_if_full()
-            record = self.records[name] = RouteRecord()
+            record = self.route_records_by_name[name] = RouteRecord()
             self._recently_used_databases.append(name)
             self._subscription.on_database_added_or_removed(name)
         record.is_recently_used = True
@@ -205,17 +207,19 @@ class RoutingTableWatcher:
         while True:
             while len(self._recently_used_databases) >= MAX_ROUTES_PER_CLIENT // 2:
                 self._eviction_candidates.append(name := self._recently_used_databases.popleft())
-                self.records[name].is_recently_used = False
-                self._notify_listeners(name)  # the next query ranks the route again, and so marks it as used
-            if len(self.records) < MAX_ROUTES_PER_CLIENT:
+                self.route_records_by_name[name].is_recently_used = False
+                self._notify_route_change_listeners(
+                    name
+                )  # the next query ranks the route again, and so marks it as used
+            if len(self.route_records_by_name) < MAX_ROUTES_PER_CLIENT:
                 return
-            record = self.records[name := self._eviction_candidates.popleft()]
+            record = self.route_records_by_name[name := self._eviction_candidates.popleft()]
             if record.is_recently_used:
                 self._recently_used_databases.append(name)
                 continue
             self._set_route(name, record, None)
-            del self.records[name]
-            self._route_conflict_check_times.pop(name, None)
+            del self.route_records_by_name[name]
+            self._conflict_check_due_by_database.pop(name, None)
             self._subscription.on_database_added_or_removed(name)
 
     def _set_route(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
@@ -230,13 +234,13 @@ class RoutingTableWatcher:
                 self._records_by_database_id[route.database_id] = record
                 self._record_actor_hosts(route)
             _wake_waiters(record)
-        self._notify_listeners(name)
+        self._notify_route_change_listeners(name)
 
     def _record_actor_hosts(self, route: RouteEntry) -> None:
         for copy in replicas_and_primary(route):
-            self._peers.remember_host(copy.actor, copy.host)
+            self._actor_client.remember_host(copy.actor, copy.host)
 
-    def _notify_listeners(self, name: str | None) -> None:
+    def _notify_route_change_listeners(self, name: str | None) -> None:
         for listener in self.route_change_listeners:
             listener(name)
 
@@ -257,7 +261,7 @@ class RoutingTableWatcher:
             return record.route
         if lookup.cancelled():
             raise Unreachable(f"database {name!r}", "the client shut down before the database was found")
-        if isinstance(lookup.exception(), Unavailable) and not record.publication_count:
+        if isinstance(lookup.exception(), Unavailable) and not record.routing_actor_update_count:
             await asyncio.wait(
                 [self._next_route_change_future(record)], timeout=limits.ROUTE_LOOKUP_TIMEOUT_SECONDS
             )
@@ -293,7 +297,7 @@ class RoutingTableWatcher:
     async def _wake_database(self, name: str, record: RouteRecord) -> RouteEntry:
         try:
             async with asyncio.timeout(2 * limits.ACTOR_CALL_TIMEOUT_SECONDS), self._lookup_semaphore:
-                entry = await self._peers.registry().wake(name)
+                entry = await self._actor_client.registry().wake(name)
         except TimeoutError:
             raise Unreachable(
                 "the registry", "timed out waiting for the lookups of other databases"
@@ -303,8 +307,12 @@ class RoutingTableWatcher:
             raise
         except Unavailable:
             is_useless = record.route is None or record.failed_primary is not None
-            if is_useless and record.last_published_route is not None and self.records.get(name) is record:
-                self._set_route(name, record, record.last_published_route)
+            if (
+                is_useless
+                and record.last_route_from_routing_actor is not None
+                and self.route_records_by_name.get(name) is record
+            ):
+                self._set_route(name, record, record.last_route_from_routing_actor)
             raise
         finally:
             record.registry_lookup_task = None
@@ -317,15 +325,15 @@ class RoutingTableWatcher:
 
         Schedule another check if the routing actor sent a different route.
         """
-        if self.records.get(name) is not record:  # it was evicted during the call
+        if self.route_records_by_name.get(name) is not record:  # it was evicted during the call
             return
         record.registry_responded_at = self._loop.time()
         record.is_confirmed_by_routing_actor = (
-            record.publication_count > 0 and record.last_published_route == route
+            record.routing_actor_update_count > 0 and record.last_route_from_routing_actor == route
         )
         record.has_route_conflict = False
         if (
-            record.publication_count and not record.is_confirmed_by_routing_actor
+            record.routing_actor_update_count and not record.is_confirmed_by_routing_actor
         ):  # the response may be the older of the two
             self._schedule_route_conflict_check(name)
         self._set_route(name, record, route)
@@ -336,33 +344,36 @@ class RoutingTableWatcher:
         if changes.pickled_policy is not None and changes.pickled_policy != self._pickled_policy:
             self._pickled_policy = changes.pickled_policy
             self.policy = _load_routing_policy(changes.pickled_policy) or Nearest(self._settings.regions)
-            self._notify_listeners(None)
+            self._notify_route_change_listeners(None)
         if changes.unresponsive_hosts != self.unresponsive_hosts:
             self.unresponsive_hosts = changes.unresponsive_hosts
-            self._notify_listeners(None)
+            self._notify_route_change_listeners(None)
         now = self._loop.time()
         for name, route in changes.routes.items():
-            if (record := self.records.get(name)) is None:
+            if (record := self.route_records_by_name.get(name)) is None:
                 continue
             actors = [copy.actor for copy in replicas_and_primary(route)] if route else []
             record.health = {
                 actor: changes.health_by_actor[actor] for actor in actors if actor in changes.health_by_actor
             }
-            record.last_published_route, record.publication_count = route, record.publication_count + 1
+            record.last_route_from_routing_actor, record.routing_actor_update_count = (
+                route,
+                record.routing_actor_update_count + 1,
+            )
             record.has_route_conflict = _may_be_stale_route(route, record, now)
             if record.has_route_conflict:
                 self._schedule_route_conflict_check(name)
-                self._notify_listeners(name)
+                self._notify_route_change_listeners(name)
             else:
                 record.is_confirmed_by_routing_actor = True
-                self._route_conflict_check_times.pop(name, None)
+                self._conflict_check_due_by_database.pop(name, None)
                 self._set_route(name, record, route)
-        if now - self._dead_replicas_closed_at >= limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS:
-            self._dead_replicas_closed_at = now
+        if now - self._last_dead_replica_cleanup_at >= limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS:
+            self._last_dead_replica_cleanup_at = now
             backends.close_dead_replicas()
 
     def _schedule_route_conflict_check(self, name: str) -> None:
-        self._route_conflict_check_times.setdefault(
+        self._conflict_check_due_by_database.setdefault(
             name, self._loop.time() + ROUTE_CONFLICT_CHECK_DELAY_SECONDS
         )
         self._route_conflict_event.set()
@@ -373,34 +384,34 @@ class RoutingTableWatcher:
         Routes are checked one at a time, and no hibernating database is woken.
         """
         while True:
-            if not self._route_conflict_check_times:
+            if not self._conflict_check_due_by_database:
                 self._route_conflict_event.clear()
                 await self._route_conflict_event.wait()
                 continue
-            name, due = next(iter(self._route_conflict_check_times.items()))
+            name, due = next(iter(self._conflict_check_due_by_database.items()))
             await asyncio.sleep(due - self._loop.time())
-            if self._route_conflict_check_times.get(name) == due:
-                del self._route_conflict_check_times[name]
-                await self._resolve_route_conflict(name, self.records[name])
+            if self._conflict_check_due_by_database.get(name) == due:
+                del self._conflict_check_due_by_database[name]
+                await self._resolve_route_conflict(name, self.route_records_by_name[name])
 
     async def _resolve_route_conflict(self, name: str, record: RouteRecord) -> None:
-        before, route = (record.registry_responded_at, record.publication_count), None
+        before, route = (record.registry_responded_at, record.routing_actor_update_count), None
         try:
             with contextlib.suppress(DatabaseNotFound):
-                entry = await self._peers.registry().lookup(name)
+                entry = await self._actor_client.registry().lookup(name)
                 route = _route_from_catalog_entry(entry) if entry.name == name else None
         except Error:  # keep using the registry's last response
             record.has_route_conflict = False
-            if self.records.get(name) is record:
+            if self.route_records_by_name.get(name) is record:
                 self._schedule_route_conflict_check(name)
             await asyncio.sleep(MIN_RECHECK_INTERVAL_SECONDS)
             return
         if before == (
             record.registry_responded_at,
-            record.publication_count,
+            record.routing_actor_update_count,
         ):  # otherwise the newer event has decided
             self._apply_registry_route(name, record, route)
-            self._route_conflict_check_times.pop(name, None)
+            self._conflict_check_due_by_database.pop(name, None)
 
 
 def _may_be_stale_route(published: RouteEntry | None, record: RouteRecord, now: float) -> bool:

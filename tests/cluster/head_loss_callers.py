@@ -18,7 +18,7 @@ from pathlib import Path
 import ray
 
 import raylite
-from raylite.actors.cluster.gateways import Listen
+from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.router.execution.background import background
 from raylite.router.gateway import gateway
 
@@ -77,7 +77,7 @@ def late_writer(trigger):
 def main(address, temp_dir, path, trigger, port):
     ray.init(address, _temp_dir=temp_dir, log_to_driver=False)
     (url,) = background.run(
-        gateway.ensure_gateways_running(Listen("127.0.0.1", int(port), "", insecure=True))
+        gateway.ensure_gateways_running(GatewayOptions("127.0.0.1", int(port), "", insecure=True))
     )
     url += "/client/v4/accounts/raylite/d1/database/dedicated/query"
     dedicated, hosted = raylite.connect("dedicated"), raylite.connect("hosted")

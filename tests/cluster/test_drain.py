@@ -15,7 +15,7 @@ from tests.cluster.several_nodes import NODES, SeveralNodes
 
 import raylite
 from raylite.actors.cluster import gateways, nodes, ray_actors, ray_calls, ray_node
-from raylite.actors.cluster.gateways import Listen
+from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.actors.registry.repair.audit import followers_of
 from raylite.router.client import api
 from raylite.router.execution.background import background
@@ -102,7 +102,7 @@ def fill_the_node_of_the_registry(cluster: SeveralNodes, load: Load) -> tuple[st
 def kill_and_check(cluster: SeveralNodes, load: Load, name: str, followers: set[str]) -> None:
     for database in load.written:
         assert not followers & {*followers_of(registry("lookup", database).members)}
-    assert not followers & {*followers_of(nodes.load_registry_plan().members)}
+    assert not followers & {*followers_of(nodes.load_registry_start_args().members)}
     cluster.lose(name)
     before = dict(load.written)
     until(lambda: all(load.written[one] > rows + 20 for one, rows in before.items() if "idle" not in one))
@@ -119,8 +119,10 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
     cluster, load = SeveralNodes(tmp_path, "ace", hibernate=3), Load()
     try:
         name, node = fill_the_node_of_the_registry(cluster, load)
-        listen = Listen("0.0.0.0", free_port(), NODES[name])  # a gateway on loopback would only be stopped
-        background.run(gateways.start(Gateway, node, listen, api.settings()))
+        listen = GatewayOptions(
+            "0.0.0.0", free_port(), NODES[name]
+        )  # a gateway on loopback would only be stopped
+        background.run(gateways.start_gateway(Gateway, node, listen, api.settings()))
         followers, began = {one for one in actors_on(node) if one.startswith("follower:")}, time.monotonic()
         assert cluster.command("drain", node[:8], "--timeout", "0")["state"] == "draining"
         assert raylite.drain_node(node, timeout=120).done
@@ -128,7 +130,7 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
         assert actors_on(node) == []
         (successor,) = background.run(gateways.list_gateway_names())
         assert background.run(ray_calls.call(successor, "status")).state == "serving"
-        background.run(gateways.stop(successor))
+        background.run(gateways.drain_and_kill_gateway(successor))
         status = cluster.command("status")
         assert (status["missing"], [one["node"] for one in status["drains"]]) == ([], [node])
         raylite.undrain_node(node)

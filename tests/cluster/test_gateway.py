@@ -19,7 +19,7 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.actors.cluster.gateways import Listen, list_gateway_names
+from raylite.actors.cluster.gateways import GatewayOptions, list_gateway_names
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.tokens import Scope
 from raylite.router.execution.background import background
@@ -39,7 +39,7 @@ class ServedBy(msgspec.Struct):
 class Served:
     """A gateway, and a token for everything."""
 
-    def __init__(self, listen: Listen, url: str, token: str) -> None:
+    def __init__(self, listen: GatewayOptions, url: str, token: str) -> None:
         self.listen, self.url, self.token = listen, url, token
 
     async def query(
@@ -72,7 +72,7 @@ def stop(port: int) -> None:
 
 @pytest.fixture(scope="module")
 def served(system: Path) -> Iterator[Served]:
-    listen = Listen("127.0.0.1", free_port(), "weur")
+    listen = GatewayOptions("127.0.0.1", free_port(), "weur")
     url = background.run(gateway.ensure_gateways_running(listen))[0]
     _, token = background.run(tokens.create("gateway-tests", Scope.ADMIN))
     yield Served(listen, url, token)
@@ -217,7 +217,7 @@ def test_a_port_that_is_taken_is_refused_and_leaves_no_actor(served: Served) -> 
         with pytest.raises(Unreachable, match="cannot listen"):
             await gateway.ensure_gateways_running(msgspec.structs.replace(served.listen, port=taken))
         with pytest.raises(NotAllowed, match="without tokens"):
-            await gateway.ensure_gateways_running(Listen("0.0.0.0", taken, "", insecure=True))
+            await gateway.ensure_gateways_running(GatewayOptions("0.0.0.0", taken, "", insecure=True))
         assert len(await list_gateway_names()) == 1
 
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -233,7 +233,7 @@ def test_tls_and_an_insecure_gateway_on_loopback(
         f"-subj /CN=raylite -addext subjectAltName=IP:127.0.0.1 -keyout {key} -out {certificate}"
     )
     subprocess.run(command.split(), check=True, capture_output=True, timeout=30)
-    listen = Listen("127.0.0.1", free_port(), "", str(certificate), str(key), insecure=True)
+    listen = GatewayOptions("127.0.0.1", free_port(), "", str(certificate), str(key), insecure=True)
 
     async def case() -> None:
         url = (await gateway.ensure_gateways_running(listen))[0]

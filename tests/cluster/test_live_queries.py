@@ -15,7 +15,7 @@ import aiohttp
 from tests.cluster.test_gateway import free_port
 
 from raylite.actors.cluster import ray_calls
-from raylite.actors.cluster.gateways import Listen
+from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.policies import limits
 from raylite.policies.tokens import Scope
 from raylite.router.execution.background import background
@@ -67,7 +67,7 @@ def test_event_streams_end_with_their_token_and_with_the_gateway(database):
     database.enable_changes("orders")
 
     async def case():
-        listen = Listen("127.0.0.1", free_port(), "weur")
+        listen = GatewayOptions("127.0.0.1", free_port(), "weur")
         base = f"{(await gateway.ensure_gateways_running(listen))[0]}/client/v4/accounts/a/d1/database/{database.name}"
         headers = {}
         for name, scope in (("event-reader", Scope.READ), ("event-writer", Scope.WRITE)):

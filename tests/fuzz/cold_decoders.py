@@ -83,14 +83,14 @@ def _manifest(data: bytes) -> bytes:
 
 
 def _marker(data: bytes) -> bytes:
-    marker.check_store_owner(_stored(marker.FIRST_MARKER_NAME, data), "mine")
+    marker.check_store_owner(_stored(marker.FIRST_OWNER_MARKER_NAME, data), "mine")
     return _claimed()
 
 
 def _claimed() -> bytes:
     store = MemoryStore()
     marker.claim_store(store, marker.OwnerMarker("mine", "registry"))
-    return store.objects[marker.FIRST_MARKER_NAME][0]
+    return store.objects[marker.FIRST_OWNER_MARKER_NAME][0]
 
 
 def _chunk(data: bytes) -> bytes:

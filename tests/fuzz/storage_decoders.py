@@ -38,7 +38,7 @@ from raylite.actors.follower.checkpoint import decode as decode_checkpoint
 from raylite.actors.follower.checkpoint import encode as encode_checkpoint
 from raylite.actors.follower.ownership import OWNER_FILE
 from raylite.actors.follower.segment import BLOCK_BYTES, SegmentHeader, decode_header, encode_header
-from raylite.actors.replica.wal_index import IndexHeader
+from raylite.actors.replica.wal_index import WalIndexHeader
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.directory import DatabaseFileMetadata as CopyRecord
 from raylite.actors.storage.directory import decode_idempotency_keys_file, encode_idempotency_keys_file
@@ -106,18 +106,20 @@ def _record_again(data: bytes) -> bytes | None:
         return None
     if head.kind == records.RecordKind.CHUNK:
         position, chunk = (
-            records.decode_position(payload[: records.POSITION_BYTES]),
-            bytes(payload[records.POSITION_BYTES :]),
+            records.decode_position(payload[: records.ENCODED_LOG_POSITION_BYTES]),
+            bytes(payload[records.ENCODED_LOG_POSITION_BYTES :]),
         )
         parts = records.RecordFields(records.RecordKind.CHUNK, head.database.encode(), position.pack(), chunk)
     else:
         parts = records.encode_record_fields(
-            records.JournalRecord(head.database, records.decode_change(head.kind, payload))
+            records.JournalRecord(head.database, records.decode_journal_change(head.kind, payload))
         )
-    others = head.segment_database_count - bool(head.database)
+    others = head.database_count_in_segment - bool(head.database)
     if not 0 <= others < 8:
         return None
-    encoder = records.RecordEncoder(1, SALT, 0, head.synced_offset, {b"\xff%d" % n for n in range(others)})
+    encoder = records.RecordEncoder(
+        1, SALT, 0, head.segment_fsynced_offset, {b"\xff%d" % n for n in range(others)}
+    )
     encoder.add(parts)
     return encoder.to_bytes()
 
@@ -174,7 +176,10 @@ def _kept(awaited: ReplayStartRecord, members: Members | None) -> CheckpointEntr
     return CheckpointEntry(DATABASE, "i0", 7, PLACE, members, ((1, 1),), 5, awaited, False, False)
 
 
-_KEPT = (_kept(ReplayStartRecord.BASE_RECORD, MEMBERS), _kept(ReplayStartRecord.JOIN_RECORD, None))
+_KEPT = (
+    _kept(ReplayStartRecord.LOG_BASE_RECORD, MEMBERS),
+    _kept(ReplayStartRecord.FOLLOWER_JOINED_RECORD, None),
+)
 
 
 def _owner(data: bytes) -> bytes:
@@ -217,8 +222,8 @@ DECODERS = (
     ),
     Decoder(
         "the header of a WAL-index",
-        (IndexHeader(7, 5, 3, (1, 2), SALT).encode(),),
-        lambda data: IndexHeader.decode(data).encode(),
+        (WalIndexHeader(7, 5, 3, (1, 2), SALT).encode(),),
+        lambda data: WalIndexHeader.decode(data).encode(),
         covered=True,
         forge=_forged_index_header,
     ),
@@ -255,7 +260,7 @@ DECODERS = (
         lambda data: (
             records.encode_record_fields(
                 records.JournalRecord(
-                    DATABASE, records.decode_change(records.RecordKind.LOG_BASE_SET, memoryview(data))
+                    DATABASE, records.decode_journal_change(records.RecordKind.LOG_BASE_SET, memoryview(data))
                 )
             ).payload_prefix
         ),

@@ -11,7 +11,7 @@ import raylite
 from raylite.actors.cold import backup, codec, marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.recovery import recovered_log_base
+from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.cold.restore import restore
 from raylite.actors.local.system import LOCAL_NODE
 from raylite.actors.startup.data_directory import DataDirectory
@@ -105,7 +105,7 @@ def test_first_entry_after_a_recovery_is_recomputed_as_its_release_wrote_it(rele
         assert len(recovered) == 2
         assert recovered[0].rebuilt == DataDirectory(tmp_path).read_contents().system_record.rebuilt
         for one in recovered:
-            place = recovered_log_base(one.rebuilt, Members(())).position
+            place = log_start_after_recovery(one.rebuilt, Members(())).position
             assert [*tmp_path.glob(f"cold/databases/{one.database_id}/log/{place}.*")], one.name
 
     run(tmp_path, case)

@@ -41,7 +41,7 @@ def later_directory(directory):
 def later_store(directory):
     store = open_store(str(directory / "cold"))
     store.put(
-        f"{marker.LATER_MARKERS_FOLDER}/00000001",
+        f"{marker.LATER_OWNER_MARKERS_FOLDER}/00000001",
         codec.encode_envelope(b"RLCY", marker.read_store_owner(store), LATER),
     )
 
@@ -90,7 +90,7 @@ def test_later_store_is_neither_opened_nor_claimed_nor_backed_up(tmp_path):
 
 def test_later_journals_are_refused_even_if_the_directory_does_not_say_so(tmp_path):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(records, "VERSION", 9)
+        patch.setattr(records, "RECORD_FORMAT_VERSION", 9)
         run(tmp_path)
     before = fingerprint(tmp_path / "followers")
     with pytest.raises(UnsupportedVersion, match="version 9"):

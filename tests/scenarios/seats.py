@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from tests.scenarios.names import DATABASE, Entries, member_of, members_of, name_of
 
 from raylite.actors.core import follower, primary, replica
-from raylite.actors.core.gate import HeldResponse, QueryGate
+from raylite.actors.core.gate import QueryGate, ResponseAwaitingCommit
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import follower_peer_id
-from raylite.actors.core.sending import FlowLimits
+from raylite.actors.core.sending import ReplicationFlowLimits
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import NotPrimary
@@ -48,7 +48,9 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
         case "replica":
             return replica.ReplicaLog(DATABASE, at, epoch)
         case _:
-            bounds = FlowLimits(*(int(given[one]) for one in ("window", "append", "inflight", "ahead")))
+            bounds = ReplicationFlowLimits(
+                *(int(given[one]) for one in ("window", "append", "inflight", "ahead"))
+            )
             jitter = float(given["jitter"])
             core = primary.PrimaryStateMachine(
                 DATABASE,
@@ -128,7 +130,7 @@ def _of_queries(
             since = now if given["since"] == "yes" else None
             queries_of(core)
             return core.on_query_finished(
-                HeldResponse(token, seen, given["wrote"] == "yes", deadline, since), now
+                ResponseAwaitingCommit(token, seen, given["wrote"] == "yes", deadline, since), now
             )
         case "stop", []:
             return core.stop()
@@ -178,7 +180,7 @@ def state(core: Core, entries: Entries, now: float) -> str:
         case replica.ReplicaLog():
             epochs = f"epoch {core.epoch} epochs {show(core.log_history.epoch_table) or 'unknown'}"
             held = show(core.unpublished_chunks) or "nothing"
-            return f"published {show(core.published_position)} held {held} {epochs}"
+            return f"published {show(core.reader_visible_position)} held {held} {epochs}"
         case primary.PrimaryStateMachine(leader=None):
             return f"{core.phase.name} epoch {core.epoch} members {show(core.members)}"
         case primary.PrimaryStateMachine(leader=lead):
@@ -186,7 +188,7 @@ def state(core: Core, entries: Entries, now: float) -> str:
             kept = lead.chunk_window
             window = f"{show(kept.start_position)}..{show(kept.position_before(kept.end_ordinal))}"
             peers = [
-                f"{peer_name(core, one.id)} {one.state.name} {one.acked_ordinal}"
+                f"{peer_name(core, one.id)} {one.state.name} {one.acked_chunk_ordinal}"
                 for one in lead.peers.values()
             ]
             answers = "may answer" if lead.holds_lease(now) else "may not answer"

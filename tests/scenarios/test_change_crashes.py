@@ -70,7 +70,9 @@ class Stored(World):
         self.committed += [one.position for one in effects if isinstance(one, Committed)]
         if name in self.journals:
             changes = [
-                one for one in effects if not isinstance(one, follower.SendReply | follower.ReadIndexedChunks)
+                one
+                for one in effects
+                if not isinstance(one, follower.SendReply | follower.ReadChunksAtKnownLocations)
             ]
             store(self.journals[name], changes)
         super()._carry_out(name, effects, asker)

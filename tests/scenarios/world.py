@@ -138,7 +138,7 @@ class World:
             match effect:
                 case follower.SendReply(reply_to=Sent() as to):
                     self._send(name, to.sender, effect.message, to.about)
-                case follower.ReadIndexedChunks(reply_to=Sent() as to):
+                case follower.ReadChunksAtKnownLocations(reply_to=Sent() as to):
                     data = [self.entries.encoded(self.entries.show(chunk)) for chunk in effect.chunks]
                     answer = m.Chunks(
                         DATABASE,
@@ -152,18 +152,26 @@ class World:
                     self._send(name, asker, effect.message)
                 case SendPromiseRequest():
                     self._send(name, name_of(effect.member), effect.message)
-                case SendAppend() | ForwardChunks() | FetchChunks() | SendRebase() | leader.SendDiverged():
+                case (
+                    SendAppend()
+                    | ForwardChunks()
+                    | FetchChunks()
+                    | SendRebase()
+                    | leader.NotifyReplicaOfDivergence()
+                ):
                     self._replicator(name, effect)
                 case _:
                     self._lines.append(f"{name}: {self.entries.show(effect)}")
 
     def _replicator(
-        self, name: str, effect: SendAppend | ForwardChunks | FetchChunks | SendRebase | leader.SendDiverged
+        self,
+        name: str,
+        effect: SendAppend | ForwardChunks | FetchChunks | SendRebase | leader.NotifyReplicaOfDivergence,
     ) -> None:
         core = self.cores[name]
         assert isinstance(core, primary.PrimaryStateMachine)
         assert core.leader is not None
-        to = seats.peer_name(core, effect.peer)
+        to = seats.peer_name(core, effect.peer_id)
         match effect:
             case FetchChunks():
                 read = m.ReadChunks(
@@ -171,17 +179,17 @@ class World:
                 )
                 self._send(name, name_of(effect.source_follower), read, to)
             case SendRebase():
-                incarnation = effect.peer.partition("/")[2]
+                incarnation = effect.peer_id.partition("/")[2]
                 rebase = m.Rebase(
                     DATABASE, incarnation, effect.message_number, core.epoch, effect.new_log_base
                 )
                 self._send(name, to, rebase)
-            case leader.SendDiverged():
+            case leader.NotifyReplicaOfDivergence():
                 self._send(name, to, m.Diverged(DATABASE, core.epoch))
             case ForwardChunks():
                 self._send(name, to, self._append(core, to, effect, effect.chunks))
             case SendAppend():
-                chunks = core.leader.chunk_window.run(effect.first_ordinal, effect.end_ordinal)
+                chunks = core.leader.chunk_window.run(effect.first_chunk_ordinal, effect.end_chunk_ordinal)
                 data = [self.entries.encoded(self.entries.show(chunk)) for chunk in chunks]
                 self._send(name, to, self._append(core, to, effect, data))
 
@@ -193,7 +201,7 @@ class World:
         chunks: Sequence[bytes],
     ) -> m.Append:
         assert core.leader is not None
-        member = core.leader.peers[effect.peer].member
+        member = core.leader.peers[effect.peer_id].follower_member
         epochs: tuple[tuple[int, int], ...] = ()
         if member is None and core.log_history and (core.name, to) not in self._informed:
             self._informed.add((core.name, to))

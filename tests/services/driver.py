@@ -50,7 +50,7 @@ class Driver:
     async def describe(self) -> DatabaseInfo:
         return DatabaseInfo(self._name, self._id, "enam", (), ())
 
-    async def moment(self, time_us: int) -> str:
+    async def bookmark_at_time(self, time_us: int) -> str:
         return await self._primary().bookmark_at_time(self._id, time_us)
 
     async def restore(self, bookmark: str) -> Restored:

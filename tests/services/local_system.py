@@ -119,7 +119,7 @@ class LocalRegistrar:
     async def members_of(self, database_id: str) -> Members | None:
         return self._surroundings.members.get(database_id)
 
-    async def former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
+    async def find_former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
         return ()
 
     async def hibernate_if_idle(self, database_id: str) -> bool:

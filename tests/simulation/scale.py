@@ -154,7 +154,7 @@ class LostRegion:
         began, running = virtual_loop.now(), asyncio.ensure_future(sleepers.run())
         replaced, at = 0, began
         while not replaced or virtual_loop.now() - at < 2 * limits.FOLLOWER_GONE_SECONDS:
-            await asyncio.sleep(limits.AUDIT_INTERVAL_SECONDS)
+            await asyncio.sleep(limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS)
             if running.done():
                 running.result()  # it never ends well
             if (now := sum(map(len, self._healed.values()))) != replaced:

@@ -27,7 +27,7 @@ class FakeActor:
         if not self._name.startswith("follower:"):
             await self._cluster.up.wait()
 
-    async def observe(self, pid: int) -> EventLoopHealth:
+    async def check_event_loop_health(self, pid: int) -> EventLoopHealth:
         if self._name in self._cluster.silent_followers:
             raise Unreachable(self._name, "it does not respond")
         is_stalled = not (self._cluster.is_progressing or self._cluster.state)

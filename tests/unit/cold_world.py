@@ -15,12 +15,12 @@ from tests.unit.replica_process import check_of
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.manifest import Manifest, SnapshotState
-from raylite.actors.cold.names import SegmentName, clock_record_name
+from raylite.actors.cold.names import SegmentName, store_clock_reading_name
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.core.chunk import decode_pages
-from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
+from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk, WalChunk
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
@@ -102,7 +102,10 @@ class MemoryStore:
 
     def settle(self) -> None:
         """It was noted long ago that it would be this time now: what is old now may go at once."""
-        self.objects[clock_record_name(self.time)] = (b"", self.time - UNREFERENCED_OBJECT_GRACE_SECONDS)
+        self.objects[store_clock_reading_name(self.time)] = (
+            b"",
+            self.time - UNREFERENCED_OBJECT_GRACE_SECONDS,
+        )
 
     def copy(self) -> MemoryStore:
         other = MemoryStore()
@@ -145,7 +148,7 @@ class Log:
         self.path.write_bytes(image)
         self.database_id, self.start, self.image = database_id, start or initial_bookmark(database_id), image
         self.time_us = START_US
-        self.writer = EntryWriter(epoch, self.start, 0, lambda: self.time_us)
+        self.writer = LogEntryWriter(epoch, self.start, 0, lambda: self.time_us)
         self.connection = connect(str(self.path), apsw.SQLITE_OPEN_READWRITE)
         self.connection.execute("PRAGMA wal_autocheckpoint=0; PRAGMA synchronous=OFF")
         self.connection.set_wal_hook(self._on_commit)
@@ -187,7 +190,7 @@ class Log:
     def empty(self, epoch: int, note: bytes = b"") -> Entry:
         """A new reign begins. note: of a write with a key that changed nothing."""
         self.time_us += 1_000_000
-        self.writer = EntryWriter(epoch, self.end, self.time_us, lambda: self.time_us)
+        self.writer = LogEntryWriter(epoch, self.end, self.time_us, lambda: self.time_us)
         return self._add([self.writer.create_empty_entry(note)])
 
     def members(self, members: Members) -> Entry:
@@ -213,7 +216,7 @@ class Log:
         self._add(list(made))
         return apsw.SQLITE_OK
 
-    def _add(self, made: Sequence[NewChunk]) -> Entry:
+    def _add(self, made: Sequence[NewlyWrittenChunk]) -> Entry:
         chunks = tuple(_bytes(one.data_source) for one in made)
         for one in chunks:
             header, pages = decode_pages(one)
@@ -222,7 +225,7 @@ class Log:
                 image[(number - 1) * PAGE_SIZE : number * PAGE_SIZE] = content
             if header.database_page_count:
                 self.image = bytes(image[: header.database_page_count * PAGE_SIZE])
-        self.entries.append(Entry(self.end, made[-1].time_us, chunks, self.image))
+        self.entries.append(Entry(self.end, made[-1].unix_time_us, chunks, self.image))
         return self.entries[-1]
 
 

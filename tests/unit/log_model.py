@@ -17,7 +17,7 @@ from raylite.actors.core.chunk import (
     parse_chunk_metadata,
     parse_chunks_metadata,
 )
-from raylite.actors.core.log import UnindexedRange
+from raylite.actors.core.log import UnindexedLogRange
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -140,7 +140,7 @@ def observe(journal: Journal) -> State:
         ]
         found[database] = Held(
             one.incarnation,
-            start.members if (start := log.base_with_metadata) else None,
+            start.members if (start := log.log_base_with_metadata) else None,
             one.promised_epoch,
             log.commit_position,
             log.base_position,
@@ -151,9 +151,9 @@ def observe(journal: Journal) -> State:
     return found
 
 
-def _read(journal: Journal, database: str, part: UnindexedRange) -> list[bytes]:
+def _read(journal: Journal, database: str, part: UnindexedLogRange) -> list[bytes]:
     """A part that the journal has forgotten, read in steps."""
-    position, found = part.start_base.position, list[bytes]()
+    position, found = part.preceding_log_base.position, list[bytes]()
     while position != part.end_position:
         more = journal.read_unindexed_chunks(database, part, position, 3000)
         assert more

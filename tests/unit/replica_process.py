@@ -113,7 +113,7 @@ def race_near(position: Path, database_id: str, positions: int) -> None:
         if boottime() > deadline:
             raise OSError(f"{positions} places are left, the last read was at {seen}")
         if copy is None or not copy.is_alive:
-            copy = InProcessReplica.find(position)
+            copy = InProcessReplica.find_live_replica(position)
         found = copy.read(newest, seen, 1.0) if copy else None
         if found is None:
             continue

@@ -112,7 +112,7 @@ class World:
     async def describe(self) -> DatabaseInfo:
         return DatabaseInfo(NAME, DATABASE, "enam", ("weur", "apac"), ())
 
-    async def moment(self, time_us: int) -> str:
+    async def bookmark_at_time(self, time_us: int) -> str:
         return mark(time_us // 1_000_000)
 
     async def restore(self, bookmark: str) -> Restored:

@@ -7,16 +7,16 @@ from collections import deque
 from collections.abc import Sequence
 
 from raylite.actors.features.calls.pool import FunctionProcess
-from raylite.actors.features.calls.protocol import QUICK_FUNCTION_SECONDS
+from raylite.actors.features.calls.protocol import SHORT_CALL_THRESHOLD_SECONDS
 from raylite.actors.features.calls.recording import QueryRecording
-from raylite.actors.features.calls.run import CALL_TRANSACTION_ID, CallContext, CallRun, Evicted
+from raylite.actors.features.calls.run import CALL_TRANSACTION_ID, CallContext, Evicted, FunctionCallRunner
 from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.request import SEE_QUERIES_ADVICE
+from raylite.actors.scheduler.request import SEE_QUERIES_COMMAND_HINT
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import row_bytes
 from raylite.actors.writer.file import JobResult, PrimaryFile
-from raylite.actors.writer.idempotency import is_final_outcome
+from raylite.actors.writer.idempotency import must_store_outcome
 from raylite.actors.writer.jobs import JobGroup, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, Error, Overloaded
@@ -24,7 +24,7 @@ from raylite.policies.features.calls import Call, CallOutput
 from raylite.policies.query import Mode, Query, Statement
 
 
-class CallGroup(JobGroup):
+class FunctionCallGroup(JobGroup):
     """Runs function calls in one transaction, each in a savepoint. It holds a function process until `close`.
 
     A failed call rolls back only its own savepoint. Some errors make SQLite roll back the whole transaction, such as
@@ -44,13 +44,13 @@ class CallGroup(JobGroup):
     ) -> None:
         super().__init__(jobs)
         self.function_process = process
-        self._call_context, self._primary_file, self._write_refusal = context, file, refusal
+        self._call_context, self._primary_file, self._error_if_write_attempted = context, file, refusal
         self._unstarted_jobs = deque(
             jobs[1:]
         )  # the thread takes from the left, and the event loop from the right
         self._accepts_calls_until = boottime() + limits.SLOW_QUERY_THRESHOLD_SECONDS
         self._is_interrupted = False
-        self._completed_runs: list[tuple[WriteJob, CallRun, ExecutionResult]] = []
+        self._completed_calls: list[tuple[WriteJob, FunctionCallRunner, ExecutionResult]] = []
 
     def interrupt(self) -> None:
         """Stop the running function. Any thread may call this."""
@@ -88,7 +88,7 @@ class CallGroup(JobGroup):
                 is_open = fits_another and now < self._accepts_calls_until
                 job = (
                     self._take_next_job()
-                    if is_open or self.function_process.prestarted_call is not None
+                    if is_open or self.function_process.call_started_in_advance is not None
                     else None
                 )
             self._commit_calls()
@@ -97,7 +97,7 @@ class CallGroup(JobGroup):
             self._primary_file.engine.roll_back()
 
     def _take_next_job(self) -> WriteJob | None:
-        is_lost = self._completed_runs and not self._primary_file.engine.in_transaction
+        is_lost = self._completed_calls and not self._primary_file.engine.in_transaction
         if is_lost or self.function_process.is_closed or self._is_interrupted:
             return None
         try:
@@ -110,7 +110,7 @@ class CallGroup(JobGroup):
 
         The function process receives that call in advance, which saves a round trip.
         """
-        horizon = boottime() + 2 * QUICK_FUNCTION_SECONDS
+        horizon = boottime() + 2 * SHORT_CALL_THRESHOLD_SECONDS
         try:
             job = self._unstarted_jobs[0]
         except IndexError:
@@ -123,7 +123,7 @@ class CallGroup(JobGroup):
         is_new = (
             not call.repeated
             and call.number not in cancelled_queries
-            and self._primary_file.find_stored_result(call) is None
+            and self._primary_file.find_result_by_idempotency_key(call) is None
         )
         return call if is_in_time and is_new else None
 
@@ -132,40 +132,42 @@ class CallGroup(JobGroup):
 
         The call's function has run no SQL yet.
         """
-        if self.function_process.prestarted_call is not None:
-            self.function_process.prestarted_call = None
+        if self.function_process.call_started_in_advance is not None:
+            self.function_process.call_started_in_advance = None
             self.function_process.close()
 
     def _run_call(self, job: WriteJob, evict_at: float, free_bytes: int) -> int:
         """Run one call, and return the bytes that its result and its recorded queries take."""
         call, file = job.query, self._primary_file
         assert isinstance(call, Call), "the writer groups calls only with calls"
-        result = file.find_stored_result(call)
+        result = file.find_result_by_idempotency_key(call)
         if result is None and call.number in cancelled_queries:
-            result = file.build_skipped_result(Cancelled(f"the function {call.function_name}"))
+            result = file.build_skipped_query_result(Cancelled(f"the function {call.function_name}"))
         if result is None and boottime() >= job.queue_deadline:
             what = (
                 f"the call timed out waiting for earlier queries on database {self._call_context.database!r}"
             )
-            result = file.build_skipped_result(Overloaded(what, len(self.jobs), SEE_QUERIES_ADVICE))
+            result = file.build_skipped_query_result(
+                Overloaded(what, len(self.jobs), SEE_QUERIES_COMMAND_HINT)
+            )
         if (
             result is None
             and not file.engine.in_transaction
             and (error := self._begin_transaction()) is not None
         ):
-            result = file.build_skipped_result(error)
+            result = file.build_skipped_query_result(error)
         if result is not None:
             self._kill_process_if_call_abandoned()
             self.finished_jobs.append((job, result))
             return 0
         recording = QueryRecording(free_bytes if len(self.jobs) > 1 else 0)  # a lone call is never replayed
-        run = CallRun(
+        run = FunctionCallRunner(
             call,
             self._call_context,
             file,
             self.function_process,
             recording,
-            self._write_refusal,
+            self._error_if_write_attempted,
             lambda: self._is_interrupted,
         )
         try:
@@ -173,7 +175,7 @@ class CallGroup(JobGroup):
         except Evicted:
             self.jobs_to_run_alone.append(job)
             return 0
-        self._completed_runs.append((job, run, execution))
+        self._completed_calls.append((job, run, execution))
         return row_bytes(execution.results[0].rows[0]) + recording.size_bytes
 
     def _begin_transaction(self) -> Error | None:
@@ -189,7 +191,7 @@ class CallGroup(JobGroup):
         return Query(database, mode, statements, "", seconds, transaction=CALL_TRANSACTION_ID, step=step)
 
     def _commit_calls(self) -> None:
-        runs, file = self._completed_runs, self._primary_file
+        runs, file = self._completed_calls, self._primary_file
         has_written = any(execution.wrote for _, _, execution in runs)
         if self._is_interrupted or not runs:
             return
@@ -202,9 +204,9 @@ class CallGroup(JobGroup):
             self.jobs_to_run_alone += [job for job, _, _ in runs]
             return
         result = self._end_transaction(commit=has_written)
-        if result.execution.error is None:
+        if result.execution_result.error is None:
             for job, _, execution in runs:
-                wrote_entry = result.wrote_entry and (execution.wrote or job.query.repeated)
+                wrote_entry = result.created_log_entry and (execution.wrote or job.query.repeated)
                 self.finished_jobs.append((job, JobResult(execution, result.position, wrote_entry)))
         elif len(runs) == 1:
             self.finished_jobs.append((runs[0][0], result))
@@ -218,10 +220,10 @@ class CallGroup(JobGroup):
         """
         file, before, error = self._primary_file, self._primary_file.newest_entry_position, None
         calls, outcomes = (
-            [one[1].call for one in self._completed_runs],
-            [_outcome_for_retries(one[2]) for one in self._completed_runs],
+            [one[1].call for one in self._completed_calls],
+            [_result_to_store_for_retries(one[2]) for one in self._completed_calls],
         )
-        with file.storing_outcomes(calls, outcomes):
+        with file.store_outcomes_on_commit(calls, outcomes):
             if commit:
                 error = file.run_transaction_step(
                     self._build_transaction_query(Mode.COMMIT, (Statement("COMMIT"),), 1)
@@ -232,13 +234,13 @@ class CallGroup(JobGroup):
         elif (
             error is None
             and calls[0].repeated
-            and (outcomes[0].error is None or is_final_outcome(outcomes[0]))
+            and (outcomes[0].error is None or must_store_outcome(outcomes[0]))
         ):
             # A retry runs alone. Its outcome is stored even if it only read, because a late attempt could write.
-            file.store_outcome(calls[0], outcomes[0])
-        return file.build_result(ExecutionResult([], False, error), before)
+            file.log_query_outcome(calls[0], outcomes[0])
+        return file.build_job_result(ExecutionResult([], False, error), before)
 
-    def _replay_calls(self, runs: Sequence[CallRun]) -> bool:
+    def _replay_calls(self, runs: Sequence[FunctionCallRunner]) -> bool:
         """Repeat the recorded SQL of the calls in a new transaction.
 
         Return whether every query had the same result or error as before, so that the functions need not run again.
@@ -257,7 +259,7 @@ class CallGroup(JobGroup):
         return True
 
 
-def _outcome_for_retries(execution: ExecutionResult) -> ExecutionResult:
+def _result_to_store_for_retries(execution: ExecutionResult) -> ExecutionResult:
     """Return the result of a call as it is stored under its idempotency key.
 
     The function's printed output is left out, and so is a large exception.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raylite.actors.features.calls.group import CallGroup
+from raylite.actors.features.calls.group import FunctionCallGroup
 from raylite.actors.features.calls.pool import FunctionProcess
 from raylite.actors.features.calls.run import CallContext
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -39,7 +39,7 @@ class CallJobFactory:
         )  # fmt: skip
         return QueryJob(key_check, arrived, seconds)
 
-    def take_process(self, wake: RequeueCallback) -> FunctionProcess | None:
+    def try_acquire_process(self, wake: RequeueCallback) -> FunctionProcess | None:
         """Return a free process to run functions in. If there is none, return None and call `wake` later."""
         self._on_process_available = wake
         return self.call_context.process_pool.try_acquire(wake)
@@ -55,8 +55,8 @@ class CallJob(WriteJob):
 
     __slots__ = ("_job_factory",)
 
-    group_kind = "calls"
-    must_run_in_group = True
+    group_commit_kind = "calls"
+    requires_group_commit = True
 
     def __init__(self, calls: CallJobFactory, call: Call, arrived: float, seconds: float) -> None:
         # A retry runs alone, so that two attempts at one call are never in the same group.
@@ -67,14 +67,14 @@ class CallJob(WriteJob):
         self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
     ) -> JobGroup | None:
         """Return a group that runs the function calls in one transaction, or None if no child process is free."""
-        process = self._job_factory.take_process(wake)
+        process = self._job_factory.try_acquire_process(wake)
         return (
             None
             if process is None
-            else CallGroup(jobs, self._job_factory.call_context, file, process, refusal)
+            else FunctionCallGroup(jobs, self._job_factory.call_context, file, process, refusal)
         )
 
-    def describe_wait_timeout(self) -> str:
+    def describe_resource_wait_timeout(self) -> str:
         """Return the error text for a call that timed out while it waited for a process to run its function."""
         database = self._job_factory.call_context.database
         return f"the call on database {database!r} timed out waiting for a process to run its function"

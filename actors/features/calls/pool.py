@@ -24,7 +24,7 @@ ProcessAvailableCallback = Callable[[Error | None], None]
 It receives None when a process is free, or the error if a process could not be started.
 """
 
-_PROCESS_DESCRIPTION: Final = "the process that runs functions"
+_PROCESS_NAME_IN_ERRORS: Final = "the process that runs functions"
 
 
 class FunctionProcess:
@@ -32,14 +32,15 @@ class FunctionProcess:
 
     Attributes:
         is_closed: Whether the process was killed.
-        prestarted_call: A call that the process has started by itself, and that no `CallRun` serves yet.
+        call_started_in_advance: A call that the process has started by itself, and that no `FunctionCallRunner` serves
+            yet.
         resident_bytes: Its memory at the time `memory_measured_at`.
     """
 
     def __init__(self, child: ChildProcessHandle) -> None:
         self.os_process, self.channel = child, MessageChannel(child, FROM_PROCESS_CODEC)
         self.is_closed = False
-        self.prestarted_call: Call | None = None
+        self.call_started_in_advance: Call | None = None
         self.resident_bytes, self.memory_measured_at = 0, 0.0
 
     def close(self) -> int | None:
@@ -59,8 +60,8 @@ class FunctionProcessPool:
         self._config, self._max_processes = config, size
         self._loop = asyncio.get_running_loop()
         self._idle_processes: list[tuple[FunctionProcess, float]] = []
-        self._waiting_borrowers: dict[ProcessAvailableCallback, None] = {}
-        self._reserved_processes: dict[
+        self._callbacks_awaiting_process: dict[ProcessAvailableCallback, None] = {}
+        self._processes_reserved_for_waiters: dict[
             ProcessAvailableCallback, tuple[FunctionProcess, asyncio.TimerHandle]
         ] = {}
         self._process_count = self._starting_process_count = 0
@@ -69,8 +70,8 @@ class FunctionProcessPool:
 
     def try_acquire(self, borrower: ProcessAvailableCallback) -> FunctionProcess | None:
         """Borrow a process, which the caller must `release`. If none is free, return None and call `borrower` later."""
-        if borrower in self._reserved_processes:
-            offered, timer = self._reserved_processes.pop(borrower)
+        if borrower in self._processes_reserved_for_waiters:
+            offered, timer = self._processes_reserved_for_waiters.pop(borrower)
             timer.cancel()
             return offered
         while self._idle_processes:
@@ -78,7 +79,7 @@ class FunctionProcessPool:
             if idle.os_process.is_alive():
                 return idle
             self._discard_process(idle)
-        self._waiting_borrowers[borrower] = None
+        self._callbacks_awaiting_process[borrower] = None
         self._start_process_if_needed()
         return None
 
@@ -87,11 +88,11 @@ class FunctionProcessPool:
         if used.is_closed or self._is_stopped:
             self._discard_process(used)
             self._start_process_if_needed()
-        elif self._waiting_borrowers:
-            borrower = next(iter(self._waiting_borrowers))
-            del self._waiting_borrowers[borrower]
+        elif self._callbacks_awaiting_process:
+            borrower = next(iter(self._callbacks_awaiting_process))
+            del self._callbacks_awaiting_process[borrower]
             # The borrower's writer may be busy, or held by a transaction for much longer.
-            self._reserved_processes[borrower] = (
+            self._processes_reserved_for_waiters[borrower] = (
                 used,
                 self._loop.call_later(limits.SLOW_QUERY_THRESHOLD_SECONDS, self.cancel_wait, borrower),
             )
@@ -103,17 +104,17 @@ class FunctionProcessPool:
 
     def cancel_wait(self, borrower: ProcessAvailableCallback) -> None:
         """Remove the borrower from the wait queue, and release any process that was reserved for it."""
-        self._waiting_borrowers.pop(borrower, None)
-        if borrower in self._reserved_processes:
-            offered, timer = self._reserved_processes.pop(borrower)
+        self._callbacks_awaiting_process.pop(borrower, None)
+        if borrower in self._processes_reserved_for_waiters:
+            offered, timer = self._processes_reserved_for_waiters.pop(borrower)
             timer.cancel()
             self.release(offered)
 
     async def stop(self) -> None:
         """End all processes. One that is in use ends when it is released. Safe to repeat."""
         self._is_stopped = True
-        self._waiting_borrowers.clear()
-        for borrower in [*self._reserved_processes]:
+        self._callbacks_awaiting_process.clear()
+        for borrower in [*self._processes_reserved_for_waiters]:
             self.cancel_wait(borrower)
         if self._idle_timer is not None:
             self._idle_timer.cancel()
@@ -141,7 +142,7 @@ class FunctionProcessPool:
     def _start_process_if_needed(self) -> None:
         if (
             self._is_stopped
-            or self._starting_process_count >= len(self._waiting_borrowers)
+            or self._starting_process_count >= len(self._callbacks_awaiting_process)
             or self._process_count >= self._max_processes
         ):
             return
@@ -152,7 +153,7 @@ class FunctionProcessPool:
         except RuntimeError as error:
             self._loop.call_soon(
                 self._on_start_finished,
-                Unreachable(_PROCESS_DESCRIPTION, f"it could not be started: {error}"),
+                Unreachable(_PROCESS_NAME_IN_ERRORS, f"it could not be started: {error}"),
             )
 
     def _start_process(self) -> None:
@@ -162,7 +163,7 @@ class FunctionProcessPool:
             outcome = self._wait_until_ready(FunctionProcess(process.start(self._config)))
         except OSError as error:
             outcome = Unreachable(
-                _PROCESS_DESCRIPTION, f"it could not be started: {describe_exception(error)}"
+                _PROCESS_NAME_IN_ERRORS, f"it could not be started: {describe_exception(error)}"
             )
         try:
             self._loop.call_soon_threadsafe(self._on_start_finished, outcome)
@@ -182,7 +183,7 @@ class FunctionProcessPool:
             return new
         reason = f"it ended with {describe_exit(new.close())} before it was ready"
         return Unreachable(
-            _PROCESS_DESCRIPTION, reason, "See the primary's log in Ray for the process's output."
+            _PROCESS_NAME_IN_ERRORS, reason, "See the primary's log in Ray for the process's output."
         )
 
     def _on_start_finished(self, outcome: FunctionProcess | Error) -> None:
@@ -192,6 +193,6 @@ class FunctionProcessPool:
             return
         self._process_count -= 1
         if not self._process_count:  # otherwise the waiting borrowers get one of the others
-            waiting, self._waiting_borrowers = self._waiting_borrowers, {}
+            waiting, self._callbacks_awaiting_process = self._callbacks_awaiting_process, {}
             for borrower in waiting:
                 borrower(outcome)

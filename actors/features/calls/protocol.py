@@ -17,7 +17,7 @@ from raylite.actors.platform.child import MessageCodec
 from raylite.policies import limits
 from raylite.policies.query import Answer, Failure, Mode, Statement
 
-QUICK_FUNCTION_SECONDS: Final = 0.005
+SHORT_CALL_THRESHOLD_SECONDS: Final = 0.005
 """A user's function that ends within this time is assumed to have used little memory, and delayed no other call."""
 
 
@@ -29,9 +29,9 @@ class Invoke(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
     database: str
     database_id: str
-    code: bytes
-    code_digest: bytes
-    arguments: bytes
+    pickled_function: bytes
+    function_digest: bytes
+    pickled_arguments: bytes
     session_counters: tuple[int, int]
     seconds: float
 
@@ -68,7 +68,7 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
         session_counters: The session's `last_insert_rowid()` and `changes()` after the function.
         failure: The reason, traceback and advice of a `FunctionError`, or None if the function returned.
         is_out_of_memory: Whether the failure was a `MemoryError`.
-        must_retire_process: Whether the process must not run another function, because this one left a thread behind.
+        must_end_process: Whether the process must not run another function, because this one left a thread behind.
         starts_next_call: Whether the process starts the next call, which the primary sent in advance.
     """
 
@@ -77,7 +77,7 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
     session_counters: tuple[int, int]
     failure: tuple[str, str, str] | None = None
     is_out_of_memory: bool = False
-    must_retire_process: bool = False
+    must_end_process: bool = False
     starts_next_call: bool = False
 
 
@@ -85,10 +85,10 @@ MessageToProcess = Invoke | Answer | Failure
 MessageFromProcess = Ready | Step | Printed | Finished
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_MESSAGE_DESCRIPTION: Final = "a function's query or result"
+_MESSAGE_NAME_IN_ERRORS: Final = "a function's query or result"
 TO_PROCESS_CODEC: Final[MessageCodec[MessageToProcess]] = MessageCodec(
-    _ENCODER, msgspec.msgpack.Decoder(MessageToProcess), limits.MAX_FRAME_BYTES, _MESSAGE_DESCRIPTION
+    _ENCODER, msgspec.msgpack.Decoder(MessageToProcess), limits.MAX_FRAME_BYTES, _MESSAGE_NAME_IN_ERRORS
 )
 FROM_PROCESS_CODEC: Final[MessageCodec[MessageFromProcess]] = MessageCodec(
-    _ENCODER, msgspec.msgpack.Decoder(MessageFromProcess), limits.MAX_FRAME_BYTES, _MESSAGE_DESCRIPTION
+    _ENCODER, msgspec.msgpack.Decoder(MessageFromProcess), limits.MAX_FRAME_BYTES, _MESSAGE_NAME_IN_ERRORS
 )

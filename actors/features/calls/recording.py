@@ -28,35 +28,35 @@ class QueryRecording:
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes, self.size_bytes = limit_bytes, 0
-        self._queries_and_outcomes: list[tuple[bytes, bytes]] | None = [] if limit_bytes > 0 else None
+        self._queries_and_results: list[tuple[bytes, bytes]] | None = [] if limit_bytes > 0 else None
 
     def add(self, query: Query, execution: ExecutionResult) -> None:
         """Record a query together with its results or error."""
-        if self._queries_and_outcomes is None:
+        if self._queries_and_results is None:
             return
-        encoded, observed = _ENCODER.encode(query), _encode_visible_outcome(execution)
-        self._queries_and_outcomes.append((encoded, observed))
+        encoded, observed = _ENCODER.encode(query), _encode_result_for_comparison(execution)
+        self._queries_and_results.append((encoded, observed))
         self.size_bytes += len(encoded) + len(observed)
         if self.size_bytes > self._limit_bytes:
-            self._queries_and_outcomes = None
+            self._queries_and_results = None
 
     def replay(self, file: PrimaryFile) -> bool:
         """Repeat the queries in the open transaction. Return whether all ran, with the recorded results and errors."""
-        if self._queries_and_outcomes is None:
+        if self._queries_and_results is None:
             return False
-        for encoded, observed in self._queries_and_outcomes:
+        for encoded, observed in self._queries_and_results:
             query = msgspec.structs.replace(
                 _QUERY_DECODER.decode(encoded), seconds=limits.FUNCTION_GROUP_COMMIT_WAIT_SECONDS
             )
             if (
-                _encode_visible_outcome(file.run_transaction_step(query)) != observed
+                _encode_result_for_comparison(file.run_transaction_step(query)) != observed
                 or not file.engine.in_transaction
             ):
                 return False
         return True
 
 
-def _encode_visible_outcome(execution: ExecutionResult) -> bytes:
+def _encode_result_for_comparison(execution: ExecutionResult) -> bytes:
     """Encode a query's results and error as the user's function sees them, so that a replay can be compared.
 
     1 and 1.0 encode differently.

@@ -10,7 +10,13 @@ import apsw
 
 from raylite.actors.features.calls.pool import FunctionProcess, FunctionProcessPool
 from raylite.actors.features.calls.process import describe_exit
-from raylite.actors.features.calls.protocol import QUICK_FUNCTION_SECONDS, Finished, Invoke, Printed, Step
+from raylite.actors.features.calls.protocol import (
+    SHORT_CALL_THRESHOLD_SECONDS,
+    Finished,
+    Invoke,
+    Printed,
+    Step,
+)
 from raylite.actors.features.calls.recording import QueryRecording
 from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.child import PIPE_POLL_SECONDS
@@ -62,7 +68,7 @@ class Evicted(Exception):
     """
 
 
-class CallRun:
+class FunctionCallRunner:
     """Runs one `Database.call` in a savepoint of the open transaction. Only the writer's thread may use it.
 
     Args:
@@ -89,13 +95,17 @@ class CallRun:
         is_interrupted: Callable[[], bool],
     ) -> None:
         self.call, self._context, self._primary_file, self._process = call, context, file, process
-        self.query_recording, self._write_refusal, self._is_interrupted = recording, refusal, is_interrupted
+        self.query_recording, self._error_if_write_attempted, self._is_interrupted = (
+            recording,
+            refusal,
+            is_interrupted,
+        )
         self.keeps_writes = self._has_written = False
         self._session_counters = call.recalls or (0, 0)
         self._printed_output = bytearray(), bytearray()
-        self._started_at = self._times_out_at = self._evict_from_group_at = 0.0
+        self._started_at = self._times_out_at = self._group_wait_deadline = 0.0
         self._fatal_error: Error | None = None
-        self._rollback_error: Error | None = None
+        self._error_that_caused_rollback: Error | None = None
         self._sql_duration_ms = 0.0
         self._changed_row_count = self._rows_read = self._rows_written = 0
 
@@ -107,13 +117,13 @@ class CallRun:
             evict_at: When to stop the function, roll back its savepoint and raise `Evicted`.
             following: The next call of the group, which is sent to the process in advance.
         """
-        self._started_at, self._evict_from_group_at = boottime(), evict_at
+        self._started_at, self._group_wait_deadline = boottime(), evict_at
         self._times_out_at = min(deadline, self._started_at + self._context.config.transaction_seconds)
         engine = self._primary_file.engine
         try:
             engine.begin_subtransaction(self.call)
             try:
-                pickled, error = self._decide_outcome(self._serve_function_queries(following))
+                pickled, error = self._decide_call_result(self._serve_function_queries(following))
             finally:
                 engine.end_subtransaction(keep=self.keeps_writes)
         except Error as raised:
@@ -131,7 +141,10 @@ class CallRun:
     def _serve_function_queries(self, following: Call | None) -> Finished:
         """Start the user's function in the child process, and execute the queries that it sends until it ends."""
         call, channel = self.call, self._process.channel
-        is_started, self._process.prestarted_call = self._process.prestarted_call is call, None
+        is_started, self._process.call_started_in_advance = (
+            self._process.call_started_in_advance is call,
+            None,
+        )
         offer = () if following is None else (self._build_invoke_message(following, following.seconds),)
         try:
             if not is_started:
@@ -151,7 +164,7 @@ class CallRun:
                 else:
                     raise ValueError(f"unexpected {type(message).__name__}")
             self._check_process_after_call(message)
-            self._process.prestarted_call = following if message.starts_next_call else None
+            self._process.call_started_in_advance = following if message.starts_next_call else None
         except (OSError, EOFError):
             reason = f"did not return, because its process ended with {describe_exit(self._process.close())}"
             self._check_time_limit(
@@ -183,17 +196,17 @@ class CallRun:
     def _run_function_query(self, step: Step) -> Answer | Failure:
         if self._fatal_error is not None:
             return error_to_failure(self._fatal_error)
-        if self._rollback_error is not None:
-            reason = f"a statement failed: {self._rollback_error.summary}"
+        if self._error_that_caused_rollback is not None:
+            reason = f"a statement failed: {self._error_that_caused_rollback.summary}"
             return error_to_failure(TransactionLost(self._context.database, reason))
         call, now = self.call, boottime()
-        seconds = min(self._times_out_at - now, self._evict_from_group_at - now, step.seconds)
+        seconds = min(self._times_out_at - now, self._group_wait_deadline - now, step.seconds)
         query = Query(
             call.database, step.query_mode, step.statements, "", seconds, number=call.number,
             transaction=CALL_TRANSACTION_ID,
             step=1, recalls=step.session_counters,
         )  # fmt: skip
-        execution = self._primary_file.run_transaction_step(query, self._write_refusal)
+        execution = self._primary_file.run_transaction_step(query, self._error_if_write_attempted)
         if self._primary_file.engine.in_transaction:
             self.query_recording.add(query, execution)
         if (error := execution.error) is None:
@@ -208,7 +221,7 @@ class CallRun:
         elif not isinstance(error, Invalid):  # such as a full disk, which the function must not hide
             self._fatal_error = error
         elif not self._primary_file.engine.in_transaction:
-            self._rollback_error = error
+            self._error_that_caused_rollback = error
         return error_to_failure(error)
 
     def _add_statement_counters(self, rows: Rows) -> None:
@@ -228,15 +241,15 @@ class CallRun:
                 else printed.data[:free_bytes] + _OUTPUT_TRUNCATED_NOTICE
             )
 
-    def _decide_outcome(self, finished: Finished) -> tuple[bytes, Error | None]:
+    def _decide_call_result(self, finished: Finished) -> tuple[bytes, Error | None]:
         """Decide whether the call keeps its writes. Return its pickled result and the function's error, or raise."""
         if self._fatal_error is not None:
             raise self._fatal_error
         size, limit = len(finished.pickled_result), self._context.config.result_bytes
         if finished.failure is None and size > limit:
             raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
-        if finished.keeps_writes and self._rollback_error is not None:
-            raise self._rollback_error
+        if finished.keeps_writes and self._error_that_caused_rollback is not None:
+            raise self._error_that_caused_rollback
         if finished.keeps_writes and self._primary_file.engine.violates_foreign_key:
             raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
         self.keeps_writes, self._session_counters = finished.keeps_writes, finished.session_counters
@@ -258,7 +271,7 @@ class CallRun:
             raise Cancelled(f"the function {self.call.function_name}")
         now = boottime()
         self._check_time_limit(now)
-        if now >= self._evict_from_group_at:
+        if now >= self._group_wait_deadline:
             raise Evicted
         if now >= self._process.memory_measured_at + PIPE_POLL_SECONDS:
             self._check_memory_limit(now)
@@ -285,7 +298,7 @@ class CallRun:
         if finished.is_out_of_memory:
             what = f"the memory that the function {self.call.function_name} needs"
             raise LimitExceeded(what, limit, limit, "bytes or more", _MEMORY_LIMIT_ADVICE)
-        if now >= self._started_at + QUICK_FUNCTION_SECONDS:
+        if now >= self._started_at + SHORT_CALL_THRESHOLD_SECONDS:
             self._check_memory_limit(now)
-        if finished.must_retire_process or self._process.resident_bytes > limit // 2:
+        if finished.must_end_process or self._process.resident_bytes > limit // 2:
             self._process.close()

@@ -14,7 +14,7 @@ import msgspec
 from raylite.actors.features.feed.buffer import ChangeBuffer
 from raylite.actors.features.feed.rows import PreupdateRowCorrector
 from raylite.actors.features.feed.store import FeedStore
-from raylite.actors.features.feed.tables import FeedTables, TableRename
+from raylite.actors.features.feed.tables import FeedSettingsPlanner, TableRename
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.authorizer import SCHEMA_KEYWORDS
@@ -52,18 +52,18 @@ class ChangeRecorder(EngineExtension):
             engine.internal_sql,
             engine.deadline,
         )
-        self._feed_store, self._feed_tables = (
+        self._feed_store, self._settings_planner = (
             FeedStore(engine.connection, engine.internal_sql),
-            FeedTables(engine.internal_sql),
+            FeedSettingsPlanner(engine.internal_sql),
         )
         engine.tracer.change_counter = self._feed_store
-        engine.extension_commands[ALTER_FEED_SQL] = self._create_settings_change_job
+        engine.extension_handlers_by_sql[ALTER_FEED_SQL] = self._create_settings_change_job
         self._buffer = ChangeBuffer(Path(engine.path).parent)
         self._preupdate_hook_error: Exception | None = None
         self._transaction_id = b""
         self._feed_settings = _EMPTY_FEED_SETTINGS
-        self._recorded_tables: dict[str, PreupdateRowCorrector] = {}
-        self._insert_to_read_back: tuple[PreupdateRowCorrector, Row, int] | None = None
+        self._row_correctors_by_table: dict[str, PreupdateRowCorrector] = {}
+        self._inserted_row_to_reread: tuple[PreupdateRowCorrector, Row, int] | None = None
         self._schema_version: int | None = None
         self._has_sqlite_hooks = False
 
@@ -72,12 +72,12 @@ class ChangeRecorder(EngineExtension):
 
         The settings can change without a schema change. `before_write` reads them again.
         """
-        self.records_writes, self._schema_version = True, None
+        self.needs_write_hooks, self._schema_version = True, None
 
     def before_write(self) -> None:
         """Read the change feed's settings again if the schema version has changed, as it can in a rollback."""
         if (
-            self.records_writes
+            self.needs_write_hooks
             and (version := self._internal_sql.select_integer(SCHEMA_VERSION_SQL)) != self._schema_version
         ):
             self._apply_settings(self._feed_store.read_settings() or _EMPTY_FEED_SETTINGS, version)
@@ -90,7 +90,7 @@ class ChangeRecorder(EngineExtension):
         """Append the pending changes to the feed."""
         if self._preupdate_hook_error is not None:
             raise self._preupdate_hook_error
-        if self._insert_to_read_back is not None:
+        if self._inserted_row_to_reread is not None:
             self._read_back_last_insert()
         if self._buffer:
             self._transaction_id = self._transaction_id or machine.current_machine.secure_random_bytes(
@@ -103,23 +103,23 @@ class ChangeRecorder(EngineExtension):
 
     def after_rollback(self) -> None:
         """Forget the pending changes, because their statements were rolled back."""
-        self._preupdate_hook_error = self._insert_to_read_back = None
+        self._preupdate_hook_error = self._inserted_row_to_reread = None
         self._buffer.clear()
 
     def should_wrap_statement(self, sql: str) -> bool:
         """Return whether the feed is on and the statement changes the schema."""
-        return self.records_writes and first_word(sql) in SCHEMA_KEYWORDS
+        return self.needs_write_hooks and first_word(sql) in SCHEMA_KEYWORDS
 
     @contextlib.contextmanager
     def wrap_statement(self, sql: str) -> Generator[None]:
         """Wrap a schema statement, and add its effect on the feed's tables to the change feed."""
         self._read_back_last_insert()
-        before = self._feed_tables.table_names() if first_word(sql) == "ALTER" else None
+        before = self._settings_planner.table_names() if first_word(sql) == "ALTER" else None
         yield
         rename = None
-        if before is not None and len(gone := before - (after := self._feed_tables.table_names())) == 1:
+        if before is not None and len(gone := before - (after := self._settings_planner.table_names())) == 1:
             rename = TableRename(gone.pop(), (after - before).pop())
-        settings, entries = self._feed_tables.settings_after_schema_change(
+        settings, entries = self._settings_planner.settings_after_schema_change(
             self._feed_settings, sql.strip(), rename
         )
         if settings != self._feed_settings:
@@ -141,7 +141,7 @@ class ChangeRecorder(EngineExtension):
         """Change the feed's settings within the open transaction, and trim every row beyond the retention limits."""
         self.on_open()
         before = self._feed_store.read_settings()
-        settings, gaps = self._feed_tables.settings_after_alter_request(
+        settings, gaps = self._settings_planner.settings_after_alter_request(
             before or _EMPTY_FEED_SETTINGS, alteration
         )
         if (
@@ -191,26 +191,26 @@ class ChangeRecorder(EngineExtension):
             # This expires the compiled statements. Without a hook, SQLite compiles DELETE to clear a table at once.
             connection.set_authorizer(connection.authorizer)
             self._has_sqlite_hooks = is_on
-        known = {one.table.sql: one for one in self._recorded_tables.values()}
-        self._recorded_tables = {
+        known = {one.table.sql: one for one in self._row_correctors_by_table.values()}
+        self._row_correctors_by_table = {
             one.name: known.get(one.sql) or PreupdateRowCorrector(one, self._internal_sql)
             for one in settings.tables
         }
-        self._feed_settings, self._schema_version, self.records_writes = settings, schema_version, is_on
+        self._feed_settings, self._schema_version, self.needs_write_hooks = settings, schema_version, is_on
 
     def _on_row_change(self, update: apsw.PreUpdate) -> None:
         """Buffer one row change for the change feed. This is SQLite's preupdate hook.
 
         The hook cannot fail its statement, so any error is saved, and `after_write` raises it.
         """
-        recorded = self._recorded_tables.get(update.table_name)
+        recorded = self._row_correctors_by_table.get(update.table_name)
         if recorded is None or self._preupdate_hook_error is not None or update.database_name != "main":
             return
         try:
             self._read_back_last_insert()
             old, new = cast("Row | None", update.old), cast("Row | None", update.new)
             if old is None and new is not None and recorded.may_lack_defaults(new):
-                self._insert_to_read_back = recorded, new, update.rowid_new
+                self._inserted_row_to_reread = recorded, new, update.rowid_new
             else:
                 self._buffer.add(
                     RowChangeEntry(recorded.correct_row(old), recorded.correct_row(new)), recorded.table
@@ -222,10 +222,10 @@ class ChangeRecorder(EngineExtension):
 
     def _read_back_last_insert(self) -> None:
         """Read back and record the last inserted row, if the preupdate hook may have omitted its column defaults."""
-        if self._insert_to_read_back is not None:
-            table, row, rowid = self._insert_to_read_back
+        if self._inserted_row_to_reread is not None:
+            table, row, rowid = self._inserted_row_to_reread
             self._buffer.add(RowChangeEntry(None, table.read_stored_row(row, rowid)), table.table)
-            self._insert_to_read_back = None
+            self._inserted_row_to_reread = None
 
     def _has_pending_changes(self) -> bool:
         """Return whether some row changes have not yet been appended to the feed.
@@ -235,7 +235,7 @@ class ChangeRecorder(EngineExtension):
         return (
             bool(self._buffer)
             or self._preupdate_hook_error is not None
-            or self._insert_to_read_back is not None
+            or self._inserted_row_to_reread is not None
         )
 
 

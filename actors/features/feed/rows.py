@@ -7,7 +7,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Row
-from raylite.actors.sqlite.internal_sql import InternalSql, make_cacheable
+from raylite.actors.sqlite.internal_sql import InternalSql, add_secret_cache_comment
 from raylite.policies.features.feed import FeedTable
 from raylite.policies.sql.tokens import quote_identifier
 
@@ -81,7 +81,9 @@ class PreupdateRowCorrector:
             terms = [f"{one} = ?" for one in _ROWID_NAMES if one not in taken][:1]
         if terms:  # the running statement may be halfway through updating the indexes
             source = f"{quote_identifier(table.name)} NOT INDEXED"
-            self._select_row_sql = make_cacheable(f"SELECT * FROM {source} WHERE {' AND '.join(terms)}")
+            self._select_row_sql = add_secret_cache_comment(
+                f"SELECT * FROM {source} WHERE {' AND '.join(terms)}"
+            )
 
 
 def _has_real_affinity(declared: str) -> bool:

@@ -12,7 +12,7 @@ import msgspec
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
-from raylite.actors.sqlite.internal_sql import InternalSql, make_cacheable
+from raylite.actors.sqlite.internal_sql import InternalSql, add_secret_cache_comment
 from raylite.policies import limits
 from raylite.policies.features.feed import (
     CHANGES_TABLE,
@@ -34,13 +34,13 @@ _CREATE_TABLES_SQL: Final = f"""
 _FEED_EXISTS_SQL: Final = f"SELECT 1 FROM sqlite_schema WHERE name = '{SETTINGS_TABLE}'"
 _READ_SETTINGS_SQL: Final = f"SELECT settings FROM {SETTINGS_TABLE}"
 _WRITE_SETTINGS_SQL: Final = f"UPDATE {SETTINGS_TABLE} SET settings = ?"
-_FEED_POSITION_RANGE_SQL: Final = make_cacheable(f"""
+_FEED_POSITION_RANGE_SQL: Final = add_secret_cache_comment(f"""
     SELECT anchor, (SELECT max(position) FROM {CHANGES_TABLE}),
         (SELECT time_us FROM {CHANGES_TABLE} WHERE position > anchor ORDER BY position LIMIT 1)
     FROM (SELECT min(position) AS anchor FROM {CHANGES_TABLE})
 """)
-_APPEND_CHANGE_SQL: Final = make_cacheable(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
-_LAST_TRIMMABLE_ROW_SQL: Final = make_cacheable(f"""
+_APPEND_CHANGE_SQL: Final = add_secret_cache_comment(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
+_LAST_TRIMMABLE_ROW_SQL: Final = add_secret_cache_comment(f"""
     SELECT position FROM {CHANGES_TABLE} WHERE length(body) > 0 AND position < coalesce((
         SELECT min(position) FROM {CHANGES_TABLE}
         WHERE body IS NOT NULL AND (
@@ -48,7 +48,7 @@ _LAST_TRIMMABLE_ROW_SQL: Final = make_cacheable(f"""
         )
     ), 1e19) ORDER BY position DESC LIMIT 1
 """)
-_TRIM_SLACK_DIVISOR: Final = 16
+_RETENTION_TO_TRIM_SLACK_RATIO: Final = 16
 _MAX_TRIM_SLACK_SECONDS: Final = 60.0
 """The longest time that a change may outlive the feed's retention period.
 
@@ -69,20 +69,20 @@ class FeedStore:
 
     def __init__(self, connection: Connection, internal: InternalSql) -> None:
         self._connection, self._internal_sql = connection, internal
-        self._internal_change_count = self._last_user_change_count = 0
-        self._total_changes_after_write = -1
+        self._feed_table_change_count = self._last_user_change_count = 0
+        self._total_changes_after_feed_write = -1
 
     def changes(self) -> int:
         """Return SQLite's `changes()`, ignoring the statements that write the change feed's own tables."""
         connection = self._connection
         # The feed's last statement changes one row. Any later write changes the total, or else changes no row.
-        if connection.total_changes() == self._total_changes_after_write and connection.changes() == 1:
+        if connection.total_changes() == self._total_changes_after_feed_write and connection.changes() == 1:
             return self._last_user_change_count
         return connection.changes()
 
     def total_changes(self) -> int:
         """Return SQLite's `total_changes()`, not counting the writes to the change feed's own tables."""
-        return self._connection.total_changes() - self._internal_change_count
+        return self._connection.total_changes() - self._feed_table_change_count
 
     def read_settings(self) -> FeedSettings | None:
         """Return the settings, or None if the database has no feed."""
@@ -130,11 +130,15 @@ class FeedStore:
                 self._internal_sql.execute_with_params(
                     _APPEND_CHANGE_SQL, head, transaction, now_us, continues, body
                 )
-            slack_seconds = min(settings.keep_seconds / _TRIM_SLACK_DIVISOR, _MAX_TRIM_SLACK_SECONDS)
+            slack_seconds = min(
+                settings.keep_seconds / _RETENTION_TO_TRIM_SLACK_RATIO, _MAX_TRIM_SLACK_SECONDS
+            )
             expired_us = now_us - settings.keep_seconds * 1e6
             is_old = oldest_us is not None and oldest_us < expired_us - slack_seconds * 1e6
             if is_old or head - anchor > settings.keep_bytes:
-                slack_bytes = min(settings.keep_bytes // _TRIM_SLACK_DIVISOR, limits.FEED_RECORD_BYTES)
+                slack_bytes = min(
+                    settings.keep_bytes // _RETENTION_TO_TRIM_SLACK_RATIO, limits.FEED_RECORD_BYTES
+                )
                 furthest = anchor + head - start + trim_bytes
                 self._trim_oldest_rows(
                     transaction, furthest, head - settings.keep_bytes + slack_bytes, expired_us
@@ -171,11 +175,11 @@ class FeedStore:
             yield
         finally:
             connection.set_last_insert_rowid(row_id)
-            self._last_user_change_count, self._total_changes_after_write = (
+            self._last_user_change_count, self._total_changes_after_feed_write = (
                 changes,
                 connection.total_changes(),
             )
-            self._internal_change_count += self._total_changes_after_write - total
+            self._feed_table_change_count += self._total_changes_after_feed_write - total
 
 
 def remove_feed(connection: Connection) -> None:

@@ -21,7 +21,7 @@ from raylite.policies.features.feed import (
 )
 from raylite.policies.features.vectors import is_vector_index_object
 
-_VIRTUAL_COLUMN_HIDDEN_CODE: Final = 2
+_XINFO_VIRTUAL_COLUMN_CODE: Final = 2
 """The value of `hidden` in `PRAGMA table_xinfo` for a VIRTUAL generated column."""
 _RESERVED_TABLE_PREFIXES: Final = (b"sqlite_", b"_raylite_")
 _TABLE_DEFINITION_SQL: Final = (
@@ -42,7 +42,7 @@ class TableRename(NamedTuple):
     new_name: str
 
 
-class FeedTables:
+class FeedSettingsPlanner:
     """Computes the change feed's settings after a schema change or a request to alter the feed. It writes nothing."""
 
     def __init__(self, internal: InternalSql) -> None:
@@ -148,7 +148,7 @@ class FeedTables:
         columns = self._internal_sql.execute(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
         for _, column, *_, hidden in columns:
             if (
-                hidden == _VIRTUAL_COLUMN_HIDDEN_CODE
+                hidden == _XINFO_VIRTUAL_COLUMN_CODE
             ):  # APSW cannot read the rows of such a table in the preupdate hook
                 raise NotAllowed(
                     f"the VIRTUAL generated column {column!r} in the change feed of table {name!r}",

@@ -15,7 +15,7 @@ import apsw
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import enforce_foreign_keys
 from raylite.actors.sqlite.internal_sql import InternalSql
-from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS
+from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS_PRAGMA
 from raylite.policies.errors import ConstraintError
 from raylite.policies.sql.tokens import quote_identifier
 
@@ -39,21 +39,21 @@ class ImportForeignKeyChecker:
     def __init__(self, connection: Connection, internal: InternalSql, run: Callable[[str], None]) -> None:
         self._connection, self._internal_sql, self._run_statement = connection, internal, run
         self._is_enforcing = True
-        self._is_off_until_commit = self._was_switched_off = self._needs_violation_check = False
-        self._initial_tables: set[str] = set()
+        self._is_off_until_commit = self._file_has_disabled_foreign_keys = self._needs_violation_check = False
+        self._tables_before_import: set[str] = set()
         self._changed_tables: set[str] = set()
         # About the current statement:
-        self._is_statement_compiled = self._is_insert_only = self._is_off_for_statement = False
+        self._is_statement_compiled = self._statement_only_inserts = self._is_off_for_statement = False
         self._dropped_table: str | None = None
 
     def start_deferring_violations(self) -> None:
         """Start deferring foreign key violations until the end of the import. The transaction must be open."""
-        self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
-        self._initial_tables = self._read_table_names()
+        self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=ON")
+        self._tables_before_import = self._read_table_names()
 
     def apply_pragma(self, *, on: bool, in_transaction: bool) -> None:
         """Apply `PRAGMA foreign_keys`. `in_transaction` is True between the file's own BEGIN and COMMIT."""
-        self._was_switched_off |= not on
+        self._file_has_disabled_foreign_keys |= not on
         if on == self._is_enforcing:
             return
         if not in_transaction:
@@ -80,7 +80,7 @@ class ImportForeignKeyChecker:
 
         `word` is the statement's first keyword.
         """
-        self._is_statement_compiled, self._is_insert_only, self._dropped_table = (
+        self._is_statement_compiled, self._statement_only_inserts, self._dropped_table = (
             False,
             word in _INSERT_KEYWORDS,
             None,
@@ -99,19 +99,21 @@ class ImportForeignKeyChecker:
                 enforce_foreign_keys(self._connection, True)
         if self._is_enforcing and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
             self._needs_violation_check = True
-            self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=OFF; PRAGMA {DEFER_FOREIGN_KEYS}=ON")
+            self._internal_sql.execute(
+                f"PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=OFF; PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=ON"
+            )
 
     def record_authorizer_action(self, action: int, first: str | None, second: str | None) -> None:
         """Record which table an authorizer action changes, including the actions of triggers and foreign keys."""
         if action in _WRITE_ACTIONS:
             self._changed_tables.add((first or "").lower())
-            self._is_insert_only &= action == apsw.SQLITE_INSERT
+            self._statement_only_inserts &= action == apsw.SQLITE_INSERT
             if action == apsw.SQLITE_DROP_TABLE:
                 self._dropped_table = first
         elif action == apsw.SQLITE_ALTER_TABLE:
             self._changed_tables.add((second or "").lower())
 
-    def after_compile(self, cursor: apsw.Cursor) -> None:
+    def on_statement_compiled(self, cursor: apsw.Cursor) -> None:
         """Switch foreign keys off for the statement that is about to run, if a later check of the rows suffices.
 
         That check is `PRAGMA foreign_key_check` on the affected tables, before the commit.
@@ -120,7 +122,7 @@ class ImportForeignKeyChecker:
         if not self._is_enforcing or self._is_off_for_statement:
             return
         # A statement without actions gains nothing from the counter once the rows must be checked anyway.
-        is_covered_by_check = self._is_insert_only and self._needs_violation_check
+        is_covered_by_check = self._statement_only_inserts and self._needs_violation_check
         if is_covered_by_check or (self._is_table_rebuild() and not cursor.is_explain):
             self._switch_off_for_statement()
 
@@ -128,7 +130,7 @@ class ImportForeignKeyChecker:
         """Raise `ConstraintError` if an affected table violates a foreign key. Do nothing unless a check is pending."""
         if not self._needs_violation_check:
             return
-        changed = self._changed_tables | (self._read_table_names() - self._initial_tables)
+        changed = self._changed_tables | (self._read_table_names() - self._tables_before_import)
         children = {
             child
             for child, parent in self._read_child_parent_pairs()
@@ -150,7 +152,7 @@ class ImportForeignKeyChecker:
         The Drizzle ORM switches them on again after the first of several rebuilds, and the later ones would delete
         their child rows. A drop that is no rebuild leaves orphans, and fails the check.
         """
-        if self._dropped_table is None or not self._was_switched_off:
+        if self._dropped_table is None or not self._file_has_disabled_foreign_keys:
             return False
         return self._dropped_table.lower() in {
             parent.lower() for _, parent in self._read_child_parent_pairs()

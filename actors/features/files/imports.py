@@ -167,9 +167,9 @@ class ImportRequestHandler:
             )
         self._open_imports.reserve_slot()
         try:
-            async with self._job_runner.track_as_query_once_open(request.database):
+            async with self._job_runner.wait_until_open_and_track_query(request.database):
                 file = await threads.run_in_thread(
-                    self._file_spool.create, request.file_bytes, discard=SpoolFile.remove
+                    self._file_spool.create_file, request.file_bytes, discard=SpoolFile.remove
                 )
         except BaseException:  # including a cancellation
             self._open_imports.release_slot()
@@ -187,7 +187,7 @@ class ImportRequestHandler:
         )  # it would only delay other writes
         try:
             # A drain must wait for the checksum too, because the client already counts the import as started.
-            async with self._job_runner.track_as_query_once_open(upload.database_id):
+            async with self._job_runner.wait_until_open_and_track_query(upload.database_id):
                 await upload.verify_digest(request.file_digest)
             bookmark = await self._apply_file(
                 upload.database_id, upload.load_state, upload.stop_signal.seconds_left
@@ -207,8 +207,8 @@ class ImportRequestHandler:
         Either happens only once the database state that the import saw is committed by a quorum.
         """
         result, mark = await self._job_runner.run(database, ImportJob(load, seconds))
-        if result.execution.error is not None:
-            raise result.execution.error
+        if result.execution_result.error is not None:
+            raise result.execution_result.error
         return str(mark)
 
     async def _close_import(self, transfer: str) -> None:

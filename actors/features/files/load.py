@@ -55,7 +55,9 @@ def apply_uploaded_file(
 
 
 def _run_load_job(engine: Engine, load: FileLoadState, job: TransactionJob, seconds: float) -> Error | None:
-    execution = engine.execute_job(job, seconds, poll=load.check, keeps_results=load.keeps_results)
+    execution = engine.execute_job(
+        job, seconds, poll=load.check, keeps_results=load.collects_statement_results
+    )
     if execution.error is None:
         load.results = execution.results
         load.last_row_id = engine.tracer.last_row_id = engine.connection.last_insert_rowid()
@@ -70,7 +72,7 @@ def _load_sql(engine: Engine, load: FileLoadState, seconds: float) -> Error | No
     def run_file() -> None:
         nonlocal location
         transaction = SqlFileTransaction(engine)
-        with engine.observe_compilation(transaction.authorize, transaction.after_compile):
+        with engine.observe_compilation(transaction.authorize, transaction.on_statement_compiled):
             for statement in _read_statements(load):
                 location = f"line {statement.line} of"
                 _run_statement(engine, transaction, statement)

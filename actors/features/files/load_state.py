@@ -19,7 +19,7 @@ class FileLoadState:
     Attributes:
         check: Polled while the file is applied. It raises to abort the load.
         name: What error messages call the file.
-        keeps_results: Whether to collect `results`.
+        collects_statement_results: Whether to collect `results`.
         applied_bytes: The bytes of the file that have been applied.
         statement_count: The SQL statements that have run.
         changed_row_count, rows_read: The rows that were changed and read. Both are 0 for a SQLite file.
@@ -32,7 +32,7 @@ class FileLoadState:
     file_format: TransferFormat
     check: Callable[[], None]
     name: str = UNNAMED_FILE_LABEL
-    keeps_results: bool = False
+    collects_statement_results: bool = False
     applied_bytes: int = 0
     statement_count: int = 0
     changed_row_count: int = 0

@@ -26,7 +26,7 @@ They cannot change under the open connections of the primary and its replicas.
 """
 _IMPORT_AS_DUMP_ADVICE: Final = "Dump the file as SQL with `sqlite3 FILE .dump`, then import the dump."
 CORRUPT_FILE_ADVICE: Final = "Import an intact copy, or salvage the data with `sqlite3 FILE .recover`."
-_RESERVED_BYTES_OFFSET: Final = 20
+_HEADER_RESERVED_BYTES_OFFSET: Final = 20
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 _CONSTRAINT_MESSAGE_PREFIXES: Final = ("CHECK constraint failed", "NULL value in")
 
@@ -65,7 +65,7 @@ def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> No
         return bool(stopped)
 
     with translate_file_errors(load.path), load.path.open("rb") as file:
-        if file.read(_RESERVED_BYTES_OFFSET + 1)[_RESERVED_BYTES_OFFSET:] != b"\0":
+        if file.read(_HEADER_RESERVED_BYTES_OFFSET + 1)[_HEADER_RESERVED_BYTES_OFFSET:] != b"\0":
             raise ParameterError(
                 "cannot import the SQLite file, because it reserves bytes in each page for an extension, "
                 "such as encryption or checksums",

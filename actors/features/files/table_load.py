@@ -52,7 +52,11 @@ class TableLoader:
     """Inserts a file of uploaded rows into one table. Its SQL passes the same authorizer as any client's."""
 
     def __init__(self, engine: Engine) -> None:
-        self._engine, self._connection, self._cursor = engine, engine.connection, engine.untraced_cursor
+        self._engine, self._connection, self._cursor = (
+            engine,
+            engine.connection,
+            engine.cursor_without_exec_trace,
+        )
 
     def run(self, load: FileLoadState) -> None:
         """Insert the file's rows, and create the table if it is missing. A write transaction must be open.
@@ -73,7 +77,7 @@ class TableLoader:
             create = f"CREATE TABLE {quote_identifier(target.table)} ({columns})"
             with self._engine.extension_hooks_for_statement(create):
                 self._execute(create)
-        self._postpone_foreign_keys(target.table)
+        self._postpone_foreign_key_checks(target.table)
         for encoded in chunks:
             load.check()
             self._engine.deadline.check(boottime())
@@ -89,7 +93,7 @@ class TableLoader:
         width, values = len(chunk.columns), chunk.values
         if not width or len(values) % width:
             raise ParameterError("the uploaded rows are malformed: a row is incomplete")
-        if chunk.default_value_indexes:
+        if chunk.indexes_using_column_default:
             return self._insert_with_defaults(table, chunk, rows_before)
         step = width * max(1, min(_MAX_ROWS_PER_INSERT, _MAX_VALUES_PER_INSERT // width))
         start = f"INSERT INTO {quote_identifier(table)} ({', '.join(map(quote_identifier, chunk.columns))}) VALUES "
@@ -108,12 +112,12 @@ class TableLoader:
                 if self._connection.in_transaction and changes == self._connection.total_changes():
                     self._raise_for_first_bad_row(start + row, group, width, first)
                 last = first + len(group) // width - 1
-                raise _error_for_rows(f"one of rows {first} to {last}", error) from error
+                raise _build_row_insert_error(f"one of rows {first} to {last}", error) from error
         return len(values) // width
 
     def _insert_with_defaults(self, table: str, chunk: RowChunk, rows_before: int) -> int:
         """Insert one row at a time, because SQLite applies a default only to a column that the statement omits."""
-        width, absent = len(chunk.columns), set(chunk.default_value_indexes)
+        width, absent = len(chunk.columns), set(chunk.indexes_using_column_default)
         rows = len(chunk.values) // width
         statements: dict[tuple[int, ...], str] = {}
         for row in range(rows):
@@ -127,7 +131,7 @@ class TableLoader:
                 # A large row has a chunk of its own, and the cache must not retain its values.
                 self._cursor.execute(statements[present], values, can_cache=rows > 1)
             except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
-                raise _error_for_rows(f"row {rows_before + row + 1}", error) from error
+                raise _build_row_insert_error(f"row {rows_before + row + 1}", error) from error
         return rows
 
     def _raise_for_first_bad_row(self, sql: str, values: Sequence[Value], width: int, first: int) -> None:
@@ -135,9 +139,9 @@ class TableLoader:
             try:
                 self._execute(sql, *values[offset : offset + width])
             except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
-                raise _error_for_rows(f"row {number}", error) from error
+                raise _build_row_insert_error(f"row {number}", error) from error
 
-    def _postpone_foreign_keys(self, table: str) -> None:
+    def _postpone_foreign_key_checks(self, table: str) -> None:
         """Let the rows of a table that references itself arrive in any order.
 
         While a deferred violation is open, SQLite scans the table for the children of each new row. So foreign keys are
@@ -221,7 +225,7 @@ def _decode_message(encoded: bytes, kind: type[T]) -> T:
         raise ParameterError(f"the uploaded rows are malformed: {error}") from error
 
 
-def _error_for_rows(rows: str, error: apsw.Error) -> StatementError:
+def _build_row_insert_error(rows: str, error: apsw.Error) -> StatementError:
     kind = ConstraintError if isinstance(error, apsw.ConstraintError) else StatementError
     return kind(f"{rows}: {error}", result_code(error), -1)
 

@@ -11,11 +11,16 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.features.files.dump_idioms import DumpSchemaRestorer
+from raylite.actors.features.files.dump_schema import DumpSchemaRestorer
 from raylite.actors.features.files.foreign_keys import ImportForeignKeyChecker
 from raylite.actors.sqlite.authorizer import ALLOWED_PRAGMAS
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS, FOREIGN_KEYS, is_pragma_value_on, parse_pragma
+from raylite.actors.sqlite.pragmas import (
+    DEFER_FOREIGN_KEYS_PRAGMA,
+    FOREIGN_KEYS_PRAGMA,
+    is_pragma_value_on,
+    parse_pragma,
+)
 from raylite.policies.errors import StatementError
 from raylite.policies.sql.tokens import first_word, tokens
 
@@ -45,7 +50,7 @@ class SqlFileTransaction:
         )
         self._schema_restorer = DumpSchemaRestorer(engine.connection, engine.internal_sql)
         self._has_unmatched_begin = False
-        self.after_compile = self._foreign_key_checker.after_compile
+        self.on_statement_compiled = self._foreign_key_checker.on_statement_compiled
         self._foreign_key_checker.start_deferring_violations()
 
     def authorize(
@@ -104,13 +109,16 @@ class SqlFileTransaction:
     def _apply_pragma(self, name: str, value: str | None) -> bool:
         if value is None:
             return name in _STORAGE_PRAGMAS and name not in ALLOWED_PRAGMAS
-        if name == FOREIGN_KEYS:
+        if name == FOREIGN_KEYS_PRAGMA:
             self._foreign_key_checker.apply_pragma(
                 on=is_pragma_value_on(value), in_transaction=self._has_unmatched_begin
             )
         elif name == "writable_schema" and not is_pragma_value_on(value):
             self._schema_restorer.add_pending_virtual_tables()
-        return name in (FOREIGN_KEYS, DEFER_FOREIGN_KEYS, "writable_schema") or name in _STORAGE_PRAGMAS
+        return (
+            name in (FOREIGN_KEYS_PRAGMA, DEFER_FOREIGN_KEYS_PRAGMA, "writable_schema")
+            or name in _STORAGE_PRAGMAS
+        )
 
 
 def _normalize_sql(sql: str) -> str:

@@ -231,7 +231,7 @@ class ExportRequestHandler:
             taken = await self._take_snapshot(request)
             try:
                 file = await threads.run_in_thread(
-                    self._file_spool.create, taken.snapshot.size_bytes, discard=SpoolFile.remove
+                    self._file_spool.create_file, taken.snapshot.size_bytes, discard=SpoolFile.remove
                 )
             except BaseException:  # including a cancellation
                 taken.snapshot.close()

@@ -20,14 +20,15 @@ class LiveQueryCpuBudget:
 
     Attributes:
         waiting_poll_count: The number of long polls that wait.
-        pause_heap: A heap of the pauses, each with the virtual time at which it ends and a number that breaks ties.
+        paused_query_heap: A heap of the pauses, each with the virtual time at which it ends and a number that breaks
+            ties.
     """
 
     def __init__(self) -> None:
         self.waiting_poll_count = 0
-        self.pause_heap: list[tuple[float, int, asyncio.Event]] = []
+        self.paused_query_heap: list[tuple[float, int, asyncio.Event]] = []
         self._pause_sequence_number = 0
-        self._virtual_time_seconds = self._virtual_time_updated_at = 0.0
+        self._cpu_seconds_earned_per_query = self._earned_cpu_updated_at = 0.0
         self._pause_end_timer: asyncio.TimerHandle | None = None
 
     async def pause_for_cpu_cost(self, cost_seconds: float) -> None:
@@ -35,37 +36,38 @@ class LiveQueryCpuBudget:
 
         The cost counts even if the sleep is cancelled.
         """
-        self._advance_virtual_time()
+        self._accrue_earned_cpu_time()
         self._pause_sequence_number += 1
         ended = asyncio.Event()
         heapq.heappush(
-            self.pause_heap, (self._virtual_time_seconds + cost_seconds, self._pause_sequence_number, ended)
+            self.paused_query_heap,
+            (self._cpu_seconds_earned_per_query + cost_seconds, self._pause_sequence_number, ended),
         )
         self._end_due_pauses()
         await ended.wait()
 
-    def _advance_virtual_time(self) -> None:
+    def _accrue_earned_cpu_time(self) -> None:
         """Credit each paused live query with its share of the CPU time since the last call.
 
         The shares are equal, so one counter, the virtual time, holds the credit of all of them.
         """
         now = boottime()
-        if self.pause_heap:
-            self._virtual_time_seconds += (
-                (now - self._virtual_time_updated_at) * limits.WATCH_CPU_SHARE / len(self.pause_heap)
+        if self.paused_query_heap:
+            self._cpu_seconds_earned_per_query += (
+                (now - self._earned_cpu_updated_at) * limits.WATCH_CPU_SHARE / len(self.paused_query_heap)
             )
-        self._virtual_time_updated_at = now
+        self._earned_cpu_updated_at = now
 
     def _end_due_pauses(self) -> None:
-        self._advance_virtual_time()
-        while self.pause_heap and self.pause_heap[0][0] <= self._virtual_time_seconds:
-            heapq.heappop(self.pause_heap)[2].set()
+        self._accrue_earned_cpu_time()
+        while self.paused_query_heap and self.paused_query_heap[0][0] <= self._cpu_seconds_earned_per_query:
+            heapq.heappop(self.paused_query_heap)[2].set()
         if self._pause_end_timer is not None:
             self._pause_end_timer.cancel()
-        if self.pause_heap:
+        if self.paused_query_heap:
             seconds = (
-                (self.pause_heap[0][0] - self._virtual_time_seconds)
-                * len(self.pause_heap)
+                (self.paused_query_heap[0][0] - self._cpu_seconds_earned_per_query)
+                * len(self.paused_query_heap)
                 / limits.WATCH_CPU_SHARE
             )
             self._pause_end_timer = asyncio.get_running_loop().call_later(

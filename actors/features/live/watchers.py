@@ -43,14 +43,14 @@ CommittedPositionGetter = Callable[[], tuple[Bookmark, LogHistory]]
 It raises if the actor cannot serve reads.
 """
 
-_QUERY_OVERHEAD_SECONDS: Final = 0.0003
+_CPU_SECONDS_PER_QUERY_RUN: Final = 0.0003
 """The estimated CPU time that one execution of a live query takes outside SQLite."""
 _CHILD_PROCESS_OVERHEAD_SECONDS: Final = 0.002
 """The estimated CPU overhead of executing a live query in a child process, which may have to open the database."""
-_RESPONSE_OVERHEAD_SECONDS: Final = 0.0001
+_CPU_SECONDS_PER_POLL_RESPONSE: Final = 0.0001
 """The estimated CPU time of responding to one long poll and receiving the client's next poll."""
-_QUERY_NUMBER_BYTES: Final = 6
-NEXT_POLL_GRACE_SECONDS: Final = 2.0
+_CANCELLATION_ID_BYTES: Final = 6
+KEEP_UNPOLLED_QUERY_SECONDS: Final = 2.0
 """How long a live query is kept after its last long poll, in case a client polls again. Then it is cancelled."""
 SLOW_LIVE_QUERY_SECONDS: Final = 1.0
 """Run time after which a live query counts as slow, and moves to the separate concurrency limit for slow queries."""
@@ -68,7 +68,7 @@ class _LongPoll:
     last_result_digest: bytes
     response: DeferredReply[Answer | Failure]
 
-    def needs_result_at(self, position: str) -> bool:
+    def needs_result_at_position(self, position: str) -> bool:
         """Return whether this poll needs the query's result at the log position `position`.
 
         It does if `position` is after that of its last result, and at or after the client's bookmark.
@@ -103,11 +103,11 @@ class _LiveQueryRun:
     """One execution of a live query, whose result all waiting polls share.
 
     Attributes:
-        visible_position: A committed log position that this execution certainly sees.
+        min_log_position_read: A committed log position that this execution certainly sees.
         response: The result or failure, or None if the execution was cancelled and must be repeated.
     """
 
-    visible_position: str
+    min_log_position_read: str
     response: Answer | Failure | None = None
     seconds: float = 0.0
 
@@ -138,10 +138,10 @@ class LongPollServer:
         self._actor_service, self._get_committed_position, self._is_primary = service, progress, primary
         self._cpu_budget, self._idle_timer, self._loop = budget, idleness, asyncio.get_running_loop()
         self._polls_by_query: dict[bytes, _SameQueryPolls] = {}
-        self._groups_awaiting_commit: dict[_SameQueryPolls, None] = {}
+        self._poll_groups_awaiting_commit: dict[_SameQueryPolls, None] = {}
         self._waiting_poll_count = 0
         # Read-only tokens have their own slots, so that their queries cannot delay other clients.
-        self._semaphores_by_read_only = {
+        self._semaphores_by_is_read_only = {
             False: _LiveQuerySemaphores(limits.WATCH_CONNECTIONS),
             True: _LiveQuerySemaphores(1),
         }
@@ -159,7 +159,7 @@ class LongPollServer:
         if query.statements and not watch.after:
             return self._run_first_poll(query, watch, str(position))
         waiter = _LongPoll(watch.after, query.bookmark, watch.digest, DeferredReply(loop=self._loop))
-        is_due = waiter.needs_result_at(str(position))
+        is_due = waiter.needs_result_at_position(str(position))
         if (
             is_due and not query.statements
         ):  # the timer of a short wait could fire before the group's task runs
@@ -174,7 +174,7 @@ class LongPollServer:
         if (group := self._polls_by_query.get(key)) is None:
             group = self._polls_by_query[key] = _SameQueryPolls(key, shared)
             group.rerun_task = self._actor_service.spawn(self._serve_poll_group(group))
-            self._idle_timer.add_operations(1)
+            self._idle_timer.adjust_operations_in_progress(1)
         if group.removal_timer is not None:
             group.removal_timer.cancel()
             group.removal_timer = None
@@ -188,8 +188,8 @@ class LongPollServer:
 
     def on_commit(self) -> None:
         """Wake the queries that wait for a commit, because readers now see a new one."""
-        if self._groups_awaiting_commit:
-            sleeping, self._groups_awaiting_commit = self._groups_awaiting_commit, {}
+        if self._poll_groups_awaiting_commit:
+            sleeping, self._poll_groups_awaiting_commit = self._poll_groups_awaiting_commit, {}
             for group in sleeping:
                 group.wake_event.set()
 
@@ -236,9 +236,9 @@ class LongPollServer:
 
     async def _serve_due_polls(self, group: _SameQueryPolls) -> None:
         position = str(self._get_committed_position()[0])
-        due = [one for one in group.waiting_polls if one.needs_result_at(position)]
+        due = [one for one in group.waiting_polls if one.needs_result_at_position(position)]
         if not due:
-            self._groups_awaiting_commit[group] = group.waiting_for_slot_since = None
+            self._poll_groups_awaiting_commit[group] = group.waiting_for_slot_since = None
             group.wake_event.clear()
             await group.wake_event.wait()
         elif not group.query.statements:
@@ -253,38 +253,40 @@ class LongPollServer:
 
     async def _rerun_query(self, group: _SameQueryPolls, position: str) -> _LiveQueryRun:
         """Run a group's live query once a concurrency slot is free. Fail it if the wait exceeds its timeout."""
-        semaphores, seconds = self._semaphores_by_read_only[group.query.only_reads], group.query.seconds
+        semaphores, seconds = self._semaphores_by_is_read_only[group.query.only_reads], group.query.seconds
         due_at = group.waiting_for_slot_since = group.waiting_for_slot_since or boottime()
         waited = boottime() - due_at
         # A busy machine can make a fast query look slow, so it tries for a fast slot again at growing intervals.
         if group.is_query_slow and await _acquire_with_timeout(
             semaphores.slow_queries, min(max(waited, SLOW_LIVE_QUERY_SECONDS), seconds - waited)
         ):
-            run = await self._run_query_in_slot(group, semaphores, semaphores.slow_queries)
+            run = await self._run_query_holding_semaphore(group, semaphores, semaphores.slow_queries)
         elif (left := due_at + seconds - boottime()) > 0 and await _acquire_with_timeout(
             semaphores.fast_queries, left
         ):
-            run = await self._run_query_in_slot(group, semaphores, semaphores.fast_queries)
+            run = await self._run_query_holding_semaphore(group, semaphores, semaphores.fast_queries)
         else:
             run, group.is_query_slow = (
-                _LiveQueryRun(position, _slot_timeout_failure(boottime() - due_at, seconds)),
+                _LiveQueryRun(position, _connection_wait_timeout_failure(boottime() - due_at, seconds)),
                 False,
             )
         is_overloaded = isinstance(run.response, Failure) and run.response.error == Overloaded.__name__
         if is_overloaded and run.seconds >= seconds / 2:  # a timeout in the read queue, not a rejection
-            run = _LiveQueryRun(run.visible_position, _slot_timeout_failure(boottime() - due_at, seconds))
+            run = _LiveQueryRun(
+                run.min_log_position_read, _connection_wait_timeout_failure(boottime() - due_at, seconds)
+            )
         if run.response is not None or not group.is_query_slow:
             group.waiting_for_slot_since = None
         return run
 
-    async def _run_query_in_slot(
+    async def _run_query_holding_semaphore(
         self, group: _SameQueryPolls, semaphores: _LiveQuerySemaphores, slots: asyncio.Semaphore
     ) -> _LiveQueryRun:
         """Run a live query, and release the concurrency slot that the caller acquired.
 
         A query that turns out to be slow moves to a slot for slow queries, or is cancelled if none is free.
         """
-        number = int.from_bytes(machine.current_machine.secure_random_bytes(_QUERY_NUMBER_BYTES))
+        number = int.from_bytes(machine.current_machine.secure_random_bytes(_CANCELLATION_ID_BYTES))
         reading: asyncio.Task[None] | None = None
         try:
             if (
@@ -299,7 +301,7 @@ class LongPollServer:
 
             async def read() -> None:
                 run.response = await self._run_read_query(
-                    replace(group.query, bookmark=run.visible_position, number=number)
+                    replace(group.query, bookmark=run.min_log_position_read, number=number)
                 )
                 run.seconds = boottime() - began
 
@@ -308,13 +310,13 @@ class LongPollServer:
             group.is_query_slow = not reading.done()
             if group.is_query_slow and slots is semaphores.fast_queries:
                 if semaphores.slow_queries.locked():
-                    return _LiveQueryRun(run.visible_position, None, boottime() - began)
+                    return _LiveQueryRun(run.min_log_position_read, None, boottime() - began)
                 await semaphores.slow_queries.acquire()
                 slots.release()
                 slots = semaphores.slow_queries
-            if not await _wait_for_query_while_needed(group, reading, run.visible_position):
+            if not await _wait_for_query_while_needed(group, reading, run.min_log_position_read):
                 group.is_query_slow = False  # the statement may be fast in the newer state
-                return _LiveQueryRun(run.visible_position)
+                return _LiveQueryRun(run.min_log_position_read)
             return run
         finally:
             slots.release()
@@ -327,18 +329,22 @@ class LongPollServer:
         if answer is None:
             return run.seconds
         # The elapsed time would include waits for a quorum, so it counts only if the statement itself failed.
-        cost_seconds = _CHILD_PROCESS_OVERHEAD_SECONDS if group.query.only_reads else _QUERY_OVERHEAD_SECONDS
+        cost_seconds = (
+            _CHILD_PROCESS_OVERHEAD_SECONDS if group.query.only_reads else _CPU_SECONDS_PER_QUERY_RUN
+        )
         if isinstance(answer, Answer):
-            answer, digest = replace(answer, seen=run.visible_position), results_digest(answer.results)
+            answer, digest = replace(answer, seen=run.min_log_position_read), results_digest(answer.results)
             cost_seconds += sum(one.meta.duration_ms for one in answer.results) / 1000
         elif isinstance(error_from_failure(answer), Invalid):
             cost_seconds += run.seconds
-        for waiter in [one for one in group.waiting_polls if one.needs_result_at(run.visible_position)]:
+        for waiter in [
+            one for one in group.waiting_polls if one.needs_result_at_position(run.min_log_position_read)
+        ]:
             if waiter.last_result_digest == digest:
-                waiter.unchanged_through_position = run.visible_position
+                waiter.unchanged_through_position = run.min_log_position_read
             else:
                 self._respond(group, waiter, answer)
-                cost_seconds += _RESPONSE_OVERHEAD_SECONDS
+                cost_seconds += _CPU_SECONDS_PER_POLL_RESPONSE
         return cost_seconds + boottime() - began
 
     async def _run_read_query(self, query: Query) -> Answer | Failure:
@@ -391,7 +397,7 @@ class LongPollServer:
 
     def _start_group_removal_timer(self, group: _SameQueryPolls) -> None:
         group.removal_timer = self._loop.call_later(
-            NEXT_POLL_GRACE_SECONDS, self._on_group_removal_timeout, group
+            KEEP_UNPOLLED_QUERY_SECONDS, self._on_group_removal_timeout, group
         )
 
     def _on_group_removal_timeout(self, group: _SameQueryPolls) -> None:
@@ -406,8 +412,8 @@ class LongPollServer:
             group.removal_timer.cancel()
         group.rerun_task.cancel()
         del self._polls_by_query[group.encoded_query]
-        self._groups_awaiting_commit.pop(group, None)
-        self._idle_timer.add_operations(-1)
+        self._poll_groups_awaiting_commit.pop(group, None)
+        self._idle_timer.adjust_operations_in_progress(-1)
 
 
 async def _acquire_with_timeout(slots: asyncio.Semaphore, seconds: float) -> bool:
@@ -433,14 +439,14 @@ async def _wait_for_query_while_needed(
     """
     misses = 0
     while not reading.done():
-        misses = 0 if any(one.needs_result_at(seen) for one in group.waiting_polls) else misses + 1
+        misses = 0 if any(one.needs_result_at_position(seen) for one in group.waiting_polls) else misses + 1
         if misses > 1:  # one miss may be the gap between two polls
             return False
-        await asyncio.wait([reading], timeout=NEXT_POLL_GRACE_SECONDS)
+        await asyncio.wait([reading], timeout=KEEP_UNPOLLED_QUERY_SECONDS)
     return True
 
 
-def _slot_timeout_failure(waited: float, seconds: float) -> Failure:
+def _connection_wait_timeout_failure(waited: float, seconds: float) -> Failure:
     """Return the failure for a live query that timed out before it ran.
 
     It is not an `Overloaded`, because clients would retry that.

@@ -16,12 +16,12 @@ from raylite.policies.features.vectors import (
     VectorIndexRequest,
 )
 
-BUILDS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}builds"
-MODELS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}models"
+INDEX_BUILDS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}builds"
+TRAINED_MODELS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}models"
 CREATE_CATALOG_SQL: Final = f"""
-    CREATE TABLE IF NOT EXISTS {BUILDS_TABLE} (id INTEGER PRIMARY KEY, metric TEXT, dimensions INTEGER,
+    CREATE TABLE IF NOT EXISTS {INDEX_BUILDS_TABLE} (id INTEGER PRIMARY KEY, metric TEXT, dimensions INTEGER,
         trained_rows INTEGER, probes INTEGER, oversampling INTEGER, recall REAL, next_rowid INTEGER, problem TEXT);
-    CREATE TABLE IF NOT EXISTS {MODELS_TABLE} (id INTEGER PRIMARY KEY, model BLOB)"""
+    CREATE TABLE IF NOT EXISTS {TRAINED_MODELS_TABLE} (id INTEGER PRIMARY KEY, model BLOB)"""
 _BUILD_COLUMNS_SQL: Final = (
     "b.id, metric, dimensions, trained_rows, probes, oversampling, recall, next_rowid, problem"
 )
@@ -29,11 +29,11 @@ _COLUMN_TRACKING_INDEX_NAME_SQL: Final = f"'{VECTOR_OBJECT_PREFIX}' || b.id || '
 _ALL_BUILDS_SQL: Final = f"""
     SELECT {_BUILD_COLUMNS_SQL}, ifnull(s.tbl_name, ''),
     ifnull((SELECT name FROM pragma_index_info({_COLUMN_TRACKING_INDEX_NAME_SQL})), '')
-    FROM {BUILDS_TABLE} AS b LEFT JOIN sqlite_schema AS s ON s.type = 'index'
+    FROM {INDEX_BUILDS_TABLE} AS b LEFT JOIN sqlite_schema AS s ON s.type = 'index'
     AND s.name = {_COLUMN_TRACKING_INDEX_NAME_SQL} ORDER BY b.id"""
 _BUILDS_OF_COLUMN_SQL: Final = f"""
     SELECT {_BUILD_COLUMNS_SQL}, ?1, c.name
-    FROM pragma_index_list(?1) AS i CROSS JOIN {BUILDS_TABLE} AS b CROSS JOIN pragma_index_info(i.name) AS c
+    FROM pragma_index_list(?1) AS i CROSS JOIN {INDEX_BUILDS_TABLE} AS b CROSS JOIN pragma_index_info(i.name) AS c
     WHERE i.name = {_COLUMN_TRACKING_INDEX_NAME_SQL} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
 _INDEX_REQUEST_COLUMNS_SQL: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
     dimensions + 0, trained_rows + 0, probes + 0, oversampling + 0, recall + 0.0"""
@@ -73,7 +73,7 @@ class IndexBuild(msgspec.Struct, frozen=True):
         return f"{VECTOR_OBJECT_PREFIX}{self.id}"
 
     @property
-    def pending_rows_table(self) -> str:
+    def unindexed_rowids_table(self) -> str:
         """The name of the table with the rowids whose entries in the vec1 table are out of date."""
         return f"{self.name}_pending"
 
@@ -85,12 +85,12 @@ def has_table(connection: Connection, name: str) -> bool:
 
 def read_index_builds(connection: Connection) -> list[IndexBuild]:
     """Return all versions of all vector indexes, the oldest first."""
-    if not has_table(connection, BUILDS_TABLE):
+    if not has_table(connection, INDEX_BUILDS_TABLE):
         return []
     return [_index_build_from_row(row) for row in connection.execute(_ALL_BUILDS_SQL, can_cache=False)]
 
 
-def read_column_builds(connection: Connection, table: str, column: str) -> list[IndexBuild]:
+def read_index_builds_for_column(connection: Connection, table: str, column: str) -> list[IndexBuild]:
     """Return the versions of a column's vector index, the oldest first.
 
     Raise `apsw.SQLError` if the database has no vector index.
@@ -107,7 +107,7 @@ def index_request_from_build(
 ) -> VectorIndexRequest:
     """Return a `VectorIndexRequest` that would create the same vector index as `build`."""
     models = (
-        connection.execute(f"SELECT model FROM {MODELS_TABLE} WHERE id = ?", (build.id,))
+        connection.execute(f"SELECT model FROM {TRAINED_MODELS_TABLE} WHERE id = ?", (build.id,))
         if with_model
         else ()
     )

@@ -27,9 +27,9 @@ from raylite.policies.features.vectors import (
 )
 from raylite.policies.query import Value
 
-CHECK_FUNCTION_NAME: Final = "raylite_vector_check"
+VALIDATE_VECTOR_FUNCTION_NAME: Final = "raylite_vector_check"
 ROW_CHANGED_FUNCTION_NAME: Final = "raylite_vector_changed"
-_PROBE_GROWTH_EXPONENT: Final = 0.3
+_BUCKET_COUNT_GROWTH_EXPONENT: Final = 0.3
 """The exponent by which the number of index buckets to search grows with k, the number of neighbours wanted.
 
 Ten times the neighbours need about twice the buckets.
@@ -66,7 +66,7 @@ class VectorFunctions(EngineExtension):
                 flags=apsw.SQLITE_DIRECTONLY,
             )
         create("raylite_vector_indexes", self._describe_indexes_json, 0, flags=apsw.SQLITE_DIRECTONLY)
-        create(CHECK_FUNCTION_NAME, self._check_written_vector, 4)
+        create(VALIDATE_VECTOR_FUNCTION_NAME, self._check_written_vector, 4)
         create(ROW_CHANGED_FUNCTION_NAME, self._on_row_changed, 0)
 
     @contextmanager
@@ -106,7 +106,7 @@ class VectorFunctions(EngineExtension):
             raise ParameterError("the names of the table and the column of a vector search must be text")
         try:
             with self.bypass_authorizer():
-                found = catalog.read_column_builds(self._connection, table, column)
+                found = catalog.read_index_builds_for_column(self._connection, table, column)
         except apsw.SQLError:
             return None
         return max(found, key=lambda one: (one.first_unindexed_rowid is None, one.id), default=None)
@@ -134,11 +134,13 @@ class VectorFunctions(EngineExtension):
         if count > limits.VECTOR_CANDIDATES:
             return None
         probes = math.ceil(
-            build.probed_bucket_count * effort * (k / TUNED_NEIGHBOUR_COUNT) ** _PROBE_GROWTH_EXPONENT
+            build.probed_bucket_count * effort * (k / TUNED_NEIGHBOUR_COUNT) ** _BUCKET_COUNT_GROWTH_EXPONENT
         )
         try:
             with self.bypass_authorizer():
-                pending = self._select_rowids(f"{build.pending_rows_table} LIMIT {limits.VECTOR_CANDIDATES}")
+                pending = self._select_rowids(
+                    f"{build.unindexed_rowids_table} LIMIT {limits.VECTOR_CANDIDATES}"
+                )
                 if len(pending) == limits.VECTOR_CANDIDATES:
                     return None
                 nearest = self._select_rowids(

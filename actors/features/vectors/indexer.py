@@ -11,9 +11,9 @@ import msgspec
 from raylite.actors.features.vectors import catalog, vec1
 from raylite.actors.features.vectors import schema as vector_schema
 from raylite.actors.features.vectors.catalog import (
-    BUILDS_TABLE,
     CREATE_CATALOG_SQL,
-    MODELS_TABLE,
+    INDEX_BUILDS_TABLE,
+    TRAINED_MODELS_TABLE,
     IndexBuild,
     case_folded_column_key,
 )
@@ -36,10 +36,11 @@ _INDEXABLE_COLUMN_SQL: Final = """SELECT t.name, c.name FROM pragma_table_list(?
     WHERE t.type = 'table' AND NOT t.wr AND c.name = ?2 COLLATE NOCASE
     AND NOT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)"""
 _IN_JSON_ARRAY_SQL: Final = "IN (SELECT value FROM json_each(?))"
-_REQUESTED_COLUMNS_SQL: Final = f"""SELECT r.rowid, t.rowid, c.cid, (SELECT count(*) FROM pragma_table_xinfo(t.name))
+_COLUMNS_AWAITING_INDEX_SQL: Final = f"""SELECT r.rowid, t.rowid, c.cid,
+    (SELECT count(*) FROM pragma_table_xinfo(t.name))
     FROM {INDEX_REQUESTS_TABLE} AS r CROSS JOIN sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
     WHERE t.type = 'table' AND r.table_name = t.name AND r.column_name = c.name"""
-_RENAME_REQUESTED_COLUMN_SQL: Final = f"""UPDATE OR REPLACE {INDEX_REQUESTS_TABLE} AS r
+_RENAME_COLUMN_IN_REQUEST_SQL: Final = f"""UPDATE OR REPLACE {INDEX_REQUESTS_TABLE} AS r
     SET table_name = t.name, column_name = c.name
     FROM sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
     WHERE r.rowid = ?1 AND t.rowid = ?2 AND c.cid = ?3 AND (SELECT count(*) FROM pragma_table_xinfo(t.name)) = ?4
@@ -57,15 +58,17 @@ class VectorIndexer:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._checked_build_ids: set[int] = set()
+        self._readability_checked_build_ids: set[int] = set()
         self._unreadable_builds: dict[int, str] = {}
-        self._repaired_columns: set[tuple[bytes, bytes]] = set()
+        self._columns_with_rebuilt_index: set[tuple[bytes, bytes]] = set()
         self._round_robin_counter = 0
         self._are_triggers_up_to_date = False
 
     def has_catalog_tables(self) -> bool:
         """Return whether the database has a vector index, or a queued request to create or drop one."""
-        return any(catalog.has_table(self._connection, one) for one in (BUILDS_TABLE, INDEX_REQUESTS_TABLE))
+        return any(
+            catalog.has_table(self._connection, one) for one in (INDEX_BUILDS_TABLE, INDEX_REQUESTS_TABLE)
+        )
 
     def run_maintenance_step(self) -> bool:
         """Do one bounded unit of index maintenance. Return False if there was nothing to do.
@@ -77,13 +80,13 @@ class VectorIndexer:
         if (obsolete := next((one for one in builds if _is_build_obsolete(one, builds)), None)) is not None:
             self._drop_build(obsolete)
         elif (outdated := self._find_build_with_outdated_triggers(builds)) is not None:
-            self._renew_outdated_triggers(outdated, builds)
+            self._recreate_outdated_triggers(outdated, builds)
         elif waiting := catalog.read_index_requests(self._connection, limit=1):
             self._execute_sql(
                 f"DELETE FROM {INDEX_REQUESTS_TABLE} WHERE rowid = (SELECT min(rowid) FROM {INDEX_REQUESTS_TABLE})"
             )
             if waiting[0] is not None:
-                self._repaired_columns.discard(case_folded_column_key(waiting[0]))
+                self._columns_with_rebuilt_index.discard(case_folded_column_key(waiting[0]))
                 self._apply_index_request(waiting[0], builds)
         elif (
             unreadable := next((one for one in builds if not self._is_build_readable(one)), None)
@@ -94,7 +97,9 @@ class VectorIndexer:
             self._index_pending_rows(behind[self._round_robin_counter % len(behind)])
         else:
             for table in (
-                (INDEX_REQUESTS_TABLE,) if builds else (INDEX_REQUESTS_TABLE, BUILDS_TABLE, MODELS_TABLE)
+                (INDEX_REQUESTS_TABLE,)
+                if builds
+                else (INDEX_REQUESTS_TABLE, INDEX_BUILDS_TABLE, TRAINED_MODELS_TABLE)
             ):
                 self._execute_sql(f"DROP TABLE IF EXISTS {table}")
             return False
@@ -107,7 +112,7 @@ class VectorIndexer:
         """
         if not catalog.has_table(self._connection, INDEX_REQUESTS_TABLE):
             return {}
-        return {cast("int", row[0]): row[1:] for row in self._execute_sql(_REQUESTED_COLUMNS_SQL)}
+        return {cast("int", row[0]): row[1:] for row in self._execute_sql(_COLUMNS_AWAITING_INDEX_SQL)}
 
     def adapt_to_schema_change(self, requested: dict[int, ColumnIdentity]) -> None:
         """Adapt the indexes to a user's statement that has renamed something or created a trigger.
@@ -116,10 +121,10 @@ class VectorIndexer:
             requested: The result of `read_columns_awaiting_index` before the statement.
         """
         for rowid, column in requested.items():
-            self._execute_sql(_RENAME_REQUESTED_COLUMN_SQL, rowid, *column)
+            self._execute_sql(_RENAME_COLUMN_IN_REQUEST_SQL, rowid, *column)
         for build in catalog.read_index_builds(self._connection):
             if build.table:
-                self._execute_statements(vector_schema.trigger_renewal_statements(self._connection, build))
+                self._execute_statements(vector_schema.trigger_recreation_statements(self._connection, build))
 
     def _find_build_with_outdated_triggers(self, builds: list[IndexBuild]) -> IndexBuild | None:
         """Return an index version whose triggers were already outdated when the database was opened, if any.
@@ -128,12 +133,12 @@ class VectorIndexer:
         """
         if not self._are_triggers_up_to_date:
             for build in builds:
-                if vector_schema.trigger_renewal_statements(self._connection, build):
+                if vector_schema.trigger_recreation_statements(self._connection, build):
                     return build
             self._are_triggers_up_to_date = True
         return None
 
-    def _renew_outdated_triggers(self, build: IndexBuild, builds: list[IndexBuild]) -> None:
+    def _recreate_outdated_triggers(self, build: IndexBuild, builds: list[IndexBuild]) -> None:
         """Recreate a vector index's triggers, which raylite 0.2.0 did not update after schema changes.
 
         If the old triggers can have missed row changes, also build the index again.
@@ -143,7 +148,7 @@ class VectorIndexer:
             for one in builds
         )
         may_lack_rows = build.trained_rows and vector_schema.has_newer_user_trigger(self._connection, build)
-        self._execute_statements(vector_schema.trigger_renewal_statements(self._connection, build))
+        self._execute_statements(vector_schema.trigger_recreation_statements(self._connection, build))
         if may_lack_rows and is_newest:
             self._create_build(catalog.index_request_from_build(self._connection, build))
 
@@ -180,19 +185,19 @@ class VectorIndexer:
             request.recall, None if request.model is None else _MIN_ROWID, problem,
         )  # fmt: skip
         self._execute_sql(CREATE_CATALOG_SQL)
-        self._execute_sql(f"INSERT INTO {BUILDS_TABLE} VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?)", *fields)
+        self._execute_sql(f"INSERT INTO {INDEX_BUILDS_TABLE} VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?)", *fields)
         build = IndexBuild(self._connection.last_insert_rowid(), *fields, request.table, request.column)
         self._execute_statements(vector_schema.index_creation_statements(build))
-        self._execute_statements(vector_schema.trigger_renewal_statements(self._connection, build))
+        self._execute_statements(vector_schema.trigger_recreation_statements(self._connection, build))
         if request.model is not None:
-            self._execute_sql(f"INSERT INTO {MODELS_TABLE} VALUES (?, ?)", build.id, request.model)
+            self._execute_sql(f"INSERT INTO {TRAINED_MODELS_TABLE} VALUES (?, ?)", build.id, request.model)
             self._execute_sql(vec1.create_table_sql(build.name), request.model)
 
     def _drop_build(self, build: IndexBuild) -> None:
         self._execute_statements(vector_schema.index_removal_statements(build))
-        for table in (BUILDS_TABLE, MODELS_TABLE):
+        for table in (INDEX_BUILDS_TABLE, TRAINED_MODELS_TABLE):
             self._execute_sql(f"DELETE FROM {table} WHERE id = ?", build.id)
-        self._checked_build_ids.discard(build.id)  # the next build can get the same id
+        self._readability_checked_build_ids.discard(build.id)  # the next build can get the same id
         self._unreadable_builds.pop(build.id, None)
 
     def _is_build_readable(self, build: IndexBuild) -> bool:
@@ -200,14 +205,14 @@ class VectorIndexer:
 
         Each is tested once, because another release of vec1 may have written it.
         """
-        if build.trained_rows and build.id not in self._checked_build_ids:
+        if build.trained_rows and build.id not in self._readability_checked_build_ids:
             try:
                 self._execute_sql(
                     f"SELECT rowid FROM {build.name}(zeroblob({VECTOR_ELEMENT_BYTES * build.dimensions}), 1)"
                 )
             except apsw.Error as error:
                 self._mark_build_unreadable(build, error)
-            self._checked_build_ids.add(build.id)
+            self._readability_checked_build_ids.add(build.id)
         return build.id not in self._unreadable_builds
 
     def _mark_build_unreadable(self, build: IndexBuild, error: apsw.Error) -> None:
@@ -224,17 +229,17 @@ class VectorIndexer:
             catalog.index_request_from_build(self._connection, build),
             self._unreadable_builds[build.id],
         )
-        if case_folded_column_key(build) in self._repaired_columns:
+        if case_folded_column_key(build) in self._columns_with_rebuilt_index:
             request = request.without_model()
         self._drop_build(build)
         self._create_build(request, problem)
-        self._repaired_columns.add(case_folded_column_key(build))
+        self._columns_with_rebuilt_index.add(case_folded_column_key(build))
 
     def _has_indexing_backlog(self, build: IndexBuild) -> bool:
         if not build.trained_rows:
             return False
         backlog = (
-            f"SELECT 1 FROM {build.pending_rows_table} LIMIT 1 OFFSET "
+            f"SELECT 1 FROM {build.unindexed_rowids_table} LIMIT 1 OFFSET "
             f"{limits.VECTOR_INDEX_UPDATE_THRESHOLD_ROWS - 1}"
         )
         return build.first_unindexed_rowid is not None or bool(self._execute_sql(backlog))
@@ -245,7 +250,9 @@ class VectorIndexer:
             limits.VECTOR_BUILD_STEP_ROWS,
             limits.VECTOR_BUILD_STEP_BYTES // (VECTOR_ELEMENT_BYTES * build.dimensions),
         )
-        taken = self._execute_sql(f"SELECT id FROM {build.pending_rows_table} ORDER BY id LIMIT ?", size // 2)
+        taken = self._execute_sql(
+            f"SELECT id FROM {build.unindexed_rowids_table} ORDER BY id LIMIT ?", size // 2
+        )
         changed = [cast("int", rowid) for (rowid,) in taken]
         reached = [
             one for one in changed if build.first_unindexed_rowid is None or one < build.first_unindexed_rowid
@@ -259,10 +266,12 @@ class VectorIndexer:
             )
             last = cast("int", later[-1][0]) if len(later) == count else _MAX_ROWID
             next_rowid = None if last == _MAX_ROWID else last + 1
-            self._execute_sql(f"UPDATE {BUILDS_TABLE} SET next_rowid = ? WHERE id = ?", next_rowid, build.id)
+            self._execute_sql(
+                f"UPDATE {INDEX_BUILDS_TABLE} SET next_rowid = ? WHERE id = ?", next_rowid, build.id
+            )
             rows += later
         if changed:
-            self._execute_sql(f"DELETE FROM {build.pending_rows_table} WHERE id <= ?", changed[-1])
+            self._execute_sql(f"DELETE FROM {build.unindexed_rowids_table} WHERE id <= ?", changed[-1])
         try:
             self._execute_sql(f"DELETE FROM {build.name} WHERE rowid {_IN_JSON_ARRAY_SQL}", listed)
             # A statement that inserts several rows would open a savepoint.

@@ -15,7 +15,7 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error
 
 _RETRY_BACKOFF: Final = Backoff(0.05, 60.0)
-_MAX_ATTEMPTS: Final = 14
+_MAX_INDEX_STEP_ATTEMPTS: Final = 14
 """How often a failing step of vector index maintenance is tried, which takes about three minutes in all.
 
 Endless retries would keep the database from hibernating.
@@ -49,7 +49,7 @@ class VectorIndexScheduler:
     async def _run_index_steps(self) -> None:
         failures = 0
         try:
-            while self._vector_extension.has_indexing_work and failures < _MAX_ATTEMPTS:
+            while self._vector_extension.has_indexing_work and failures < _MAX_INDEX_STEP_ATTEMPTS:
                 if await self._run_index_step():
                     failures = 0
                 else:
@@ -71,4 +71,4 @@ class VectorIndexScheduler:
             )
         except Error:
             return False
-        return result.execution.error is None
+        return result.execution_result.error is None

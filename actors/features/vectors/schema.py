@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raylite.actors.features.vectors.catalog import IndexBuild
-from raylite.actors.features.vectors.functions import CHECK_FUNCTION_NAME, ROW_CHANGED_FUNCTION_NAME
+from raylite.actors.features.vectors.functions import ROW_CHANGED_FUNCTION_NAME, VALIDATE_VECTOR_FUNCTION_NAME
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL, squared_norm_sql
 from raylite.policies.sql.tokens import quote_identifier
@@ -29,14 +29,14 @@ def index_creation_statements(build: IndexBuild) -> Iterator[str]:
     table, column = quote_identifier(build.table), quote_identifier(build.column)
     yield f"CREATE INDEX {build.name}_anchor ON {table} ({column}) WHERE 0"
     if build.trained_rows:
-        yield f"CREATE TABLE {build.pending_rows_table} (id INTEGER PRIMARY KEY)"
+        yield f"CREATE TABLE {build.unindexed_rowids_table} (id INTEGER PRIMARY KEY)"
 
 
 def index_removal_statements(build: IndexBuild) -> Iterator[str]:
     """Yield the SQL that drops all remaining schema objects of one version of a vector index."""
     yield from _drop_trigger_statements(build)
     yield f"DROP INDEX IF EXISTS {build.name}_anchor"
-    yield f"DROP TABLE IF EXISTS {build.pending_rows_table}"
+    yield f"DROP TABLE IF EXISTS {build.unindexed_rowids_table}"
     yield f"DROP TABLE IF EXISTS {build.name}"
 
 
@@ -50,7 +50,7 @@ def has_newer_user_trigger(connection: Connection, build: IndexBuild) -> bool:
     )
 
 
-def trigger_renewal_statements(connection: Connection, build: IndexBuild) -> list[str]:
+def trigger_recreation_statements(connection: Connection, build: IndexBuild) -> list[str]:
     """Return the SQL that recreates a vector index's triggers, so that they match the table and run first.
 
     The list is empty if they already do.
@@ -72,14 +72,14 @@ def _create_trigger_statements(connection: Connection, build: IndexBuild) -> Ite
     name, table, column = build.name, quote_identifier(build.table), quote_identifier(build.column)
     new, is_changed = f"new.{column}", f"old.{column} IS NOT new.{column} OR old._rowid_ != new._rowid_"
     check = (
-        f"SELECT {CHECK_FUNCTION_NAME}({build.id}, typeof({new}), length({new}), "
+        f"SELECT {VALIDATE_VECTOR_FUNCTION_NAME}({build.id}, typeof({new}), length({new}), "
         f"{squared_norm_sql(new, build.dimensions)});"
     )
     mark_new = mark_old = ""
     if build.trained_rows:
         mark_new, mark_old = (
-            _mark_rows_pending_sql(build, "SELECT new._rowid_ AS id"),
-            _mark_rows_pending_sql(build, "SELECT old._rowid_ AS id"),
+            _mark_rows_for_reindexing_sql(build, "SELECT new._rowid_ AS id"),
+            _mark_rows_for_reindexing_sql(build, "SELECT old._rowid_ AS id"),
         )
         yield f"CREATE TRIGGER {name}_delete AFTER DELETE ON {table} BEGIN {mark_old} END"
         yield from _conflict_trigger_statements(connection, build)
@@ -88,12 +88,12 @@ def _create_trigger_statements(connection: Connection, build: IndexBuild) -> Ite
     yield f"CREATE TRIGGER {name}_update AFTER UPDATE ON {table} WHEN {is_changed} BEGIN {body} END"
 
 
-def _mark_rows_pending_sql(build: IndexBuild, select: str) -> str:
+def _mark_rows_for_reindexing_sql(build: IndexBuild, select: str) -> str:
     """Return SQL that adds rowids to the table of rows that must be indexed again.
 
     It avoids OR IGNORE, which the conflict clause of an outer statement overrides.
     """
-    pending = build.pending_rows_table
+    pending = build.unindexed_rowids_table
     return (
         f"INSERT INTO {pending} SELECT id FROM ({select}) WHERE id NOT IN {pending} "
         f"AND {ROW_CHANGED_FUNCTION_NAME}() IS NULL;"
@@ -119,7 +119,9 @@ def _conflict_trigger_statements(connection: Connection, build: IndexBuild) -> I
         )
         columns[column] = None
     marks = " ".join(
-        _mark_rows_pending_sql(build, f"SELECT t._rowid_ AS id FROM {table} AS t WHERE {' AND '.join(terms)}")
+        _mark_rows_for_reindexing_sql(
+            build, f"SELECT t._rowid_ AS id FROM {table} AS t WHERE {' AND '.join(terms)}"
+        )
         for terms in constraints.values()
     )
     if marks:

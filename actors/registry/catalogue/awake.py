@@ -21,14 +21,14 @@ class AwakeDatabases:
 
     Attributes:
         entries_by_name: The entries.
-        dedicated_names: The names of the active databases that have their own actors.
-        hosted_count: The number of databases whose primaries run in hosts.
+        dedicated_database_names: The names of the active databases that have their own actors.
+        hosted_database_count: The number of databases whose primaries run in hosts.
     """
 
     def __init__(self) -> None:
         self.entries_by_name: dict[str, DatabaseEntry] = {}
-        self.dedicated_names: dict[str, None] = {}
-        self.hosted_count = 0
+        self.dedicated_database_names: dict[str, None] = {}
+        self.hosted_database_count = 0
         self._names_by_id: dict[str, str] = {}
         self._guests_by_host: dict[str, dict[str, None]] = {}
         self._reserved_host_by_actor: dict[str, str] = {}
@@ -37,15 +37,15 @@ class AwakeDatabases:
         """Update the in-memory copy of a database's catalogue entry. None, or a hibernating entry, removes the copy."""
         if (before := self.entries_by_name.pop(name, None)) is not None:
             del self._names_by_id[before.database_id]
-            self.dedicated_names.pop(name, None)
-            self.hosted_count -= bool(before.primary_host)
+            self.dedicated_database_names.pop(name, None)
+            self.hosted_database_count -= bool(before.primary_host)
             for actor, host in before.hosts_by_actor.items():
                 del self._guests_by_host[host][actor]
         if entry is not None and not entry.is_hibernating:
             self.entries_by_name[name], self._names_by_id[entry.database_id] = entry, name
-            self.hosted_count += bool(entry.primary_host)
+            self.hosted_database_count += bool(entry.primary_host)
             if entry.state is DatabaseState.ACTIVE and not entry.primary_host:
-                self.dedicated_names[name] = None
+                self.dedicated_database_names[name] = None
             for actor, host in entry.hosts_by_actor.items():
                 self._guests_by_host.setdefault(host, {})[actor] = None
 
@@ -76,7 +76,7 @@ class AwakeDatabases:
 
     def occupied_slots(self, host: str) -> int:
         """Return the number of actors in a host, or of dedicated databases if `host` is "". Reserved slots count."""
-        placed = self._guests_by_host.get(host, {}) if host else self.dedicated_names
+        placed = self._guests_by_host.get(host, {}) if host else self.dedicated_database_names
         return len(placed) + sum(one == host for one in self._reserved_host_by_actor.values())
 
     @contextlib.contextmanager

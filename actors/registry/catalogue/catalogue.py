@@ -74,7 +74,7 @@ class Catalogue:
     """The tables of databases and tombstones. A write is durable when its method returns."""
 
     def __init__(self, database_id: str, run_query: RunQuery) -> None:
-        self._database_id, self._run_query = database_id, run_query
+        self._catalogue_database_id, self._run_query = database_id, run_query
 
     async def migrate(self) -> None:
         """Create or migrate the catalogue's tables. See `schema.migrate`."""
@@ -354,7 +354,9 @@ class Catalogue:
         """Run statements in one transaction, and return the rows of the last."""
         mode = Mode.RUN if len(statements) == 1 else Mode.BATCH
         seconds = DEFAULT_CONFIG.query_seconds
-        query = Query(self._database_id, mode, statements, "", seconds, True, expect_read=expect_read)
+        query = Query(
+            self._catalogue_database_id, mode, statements, "", seconds, True, expect_read=expect_read
+        )
         answer = await self._run_query(query)
         if expect_read and answer == NEEDS_WRITER:
             return await self._run_statements(*statements)

@@ -18,7 +18,7 @@ from raylite.policies.errors import DatabaseNotFound, Unreachable
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RecoveryPoint
 
-_LOCK_WAIT_SECONDS: Final = 2 * limits.ACTOR_START_TIMEOUT_SECONDS
+_DATABASE_LOCK_TIMEOUT_SECONDS: Final = 2 * limits.ACTOR_START_TIMEOUT_SECONDS
 """Time that a change waits for earlier changes to the same database."""
 
 
@@ -40,7 +40,7 @@ class DatabaseEntryStore:
             on_in_doubt,
         )
         self._locks_by_name: dict[str, asyncio.Lock] = {}
-        self._lock_user_counts: Counter[str] = Counter()
+        self._lock_refcounts_by_name: Counter[str] = Counter()
         self._names_needing_reload: set[str] = set()
 
     async def load_awake_databases(self) -> None:
@@ -73,13 +73,13 @@ class DatabaseEntryStore:
     async def lock_name(self, name: str) -> AsyncGenerator[None]:
         """Hold the lock of a database name during the block. Meanwhile the in-memory entry for that name is current."""
         lock = self._locks_by_name.setdefault(name, asyncio.Lock())
-        self._lock_user_counts[name] += 1
+        self._lock_refcounts_by_name[name] += 1
         try:
             try:
-                async with asyncio.timeout(_LOCK_WAIT_SECONDS):
+                async with asyncio.timeout(_DATABASE_LOCK_TIMEOUT_SECONDS):
                     await lock.acquire()
             except TimeoutError:
-                reason = f"an earlier change to the database did not finish within {_LOCK_WAIT_SECONDS:g} s"
+                reason = f"an earlier change to the database did not finish within {_DATABASE_LOCK_TIMEOUT_SECONDS:g} s"
                 raise Unreachable(f"database {name!r}", reason) from None
             try:
                 if name in self._names_needing_reload:
@@ -88,9 +88,9 @@ class DatabaseEntryStore:
             finally:
                 lock.release()
         finally:
-            self._lock_user_counts[name] -= 1
-            if not self._lock_user_counts[name]:
-                del self._locks_by_name[name], self._lock_user_counts[name]
+            self._lock_refcounts_by_name[name] -= 1
+            if not self._lock_refcounts_by_name[name]:
+                del self._locks_by_name[name], self._lock_refcounts_by_name[name]
 
     @contextlib.asynccontextmanager
     async def lock_entry(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
@@ -112,7 +112,7 @@ class DatabaseEntryStore:
 
     async def commit_entry(self, entry: DatabaseEntry, members: Members | None = None) -> DatabaseEntry:
         """Store a changed entry, with new members if they are given, and return it."""
-        with self._mark_stale_on_error(entry.name):
+        with self._mark_for_reload_on_error(entry.name):
             await self.catalogue.update(entry, members)
         current = self.awake_databases.find_by_id(entry.database_id) or entry
         entry = msgspec.structs.replace(entry, members=members or current.members)
@@ -121,18 +121,18 @@ class DatabaseEntryStore:
 
     async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
         """Replace a database with its tombstone."""
-        with self._mark_stale_on_error(entry.name):
+        with self._mark_for_reload_on_error(entry.name):
             await self.catalogue.delete(entry, deleted_us)
         self.awake_databases.update_entry(entry.name, None)
 
     async def record_rebuild(self, entry: DatabaseEntry, rebuilt: RecoveryPoint) -> None:
         """Record that a database has lost its log, with the recovery point from which its new log continues."""
-        with self._mark_stale_on_error(entry.name):
+        with self._mark_for_reload_on_error(entry.name):
             await self.catalogue.record_database_rebuild(entry.database_id, rebuilt)
             await self._reload_entry(entry.name)
 
     @contextlib.contextmanager
-    def _mark_stale_on_error(self, name: str) -> Generator[None]:
+    def _mark_for_reload_on_error(self, name: str) -> Generator[None]:
         try:
             yield
         except BaseException:  # a cancelled write may commit too

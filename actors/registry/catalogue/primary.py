@@ -46,18 +46,18 @@ class CataloguePrimary(Primary):
             actor_ports=given.actor_ports,
         )
         super().__init__(config, msgspec.structs.replace(settings, config=own), environment)
-        self._registry, self._on_opened, self._get_registry_problems = registrar, opened, problems
+        self._registry, self._on_ready_for_queries, self._get_registry_problems = registrar, opened, problems
 
     def _actor_name(self) -> str:
         return REGISTRY_ACTOR_NAME
 
-    def registrar(self) -> InternalRegistryMethods:
+    def registry_client(self) -> InternalRegistryMethods:
         """Return the registry itself, which this primary calls without Ray."""
         return self._registry
 
     async def on_open(self) -> None:
         """Let the registry open the catalogue, now that queries can run."""
-        await self._on_opened()
+        await self._on_ready_for_queries()
 
     async def status(self) -> ActorStatus:
         """Return the primary's status with the registry's problems."""

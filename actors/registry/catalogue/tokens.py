@@ -39,7 +39,7 @@ class TokenStore:
             ) from None
         if not inserted:
             raise NotAllowed(f"creating more than {limits.TOKENS:,} tokens", "Revoke unused tokens first.")
-        log.write_audit_record(log.AuditRecord("", "create token", token.name, log.AUDIT_OUTCOME_DONE))
+        log.write_audit_record(log.AuditRecord("", "create token", token.name, log.AUDIT_OUTCOME_SUCCEEDED))
 
     async def all(self) -> list[Token]:
         """Return all tokens, sorted by name."""
@@ -55,7 +55,7 @@ class TokenStore:
             raise NotAllowed(
                 f"revoking the unknown token {name!r}", "`raylite token list` shows the existing tokens."
             )
-        log.write_audit_record(log.AuditRecord("", "revoke token", name, log.AUDIT_OUTCOME_DONE))
+        log.write_audit_record(log.AuditRecord("", "revoke token", name, log.AUDIT_OUTCOME_SUCCEEDED))
 
 
 def _decode_token(row: tuple[Value, ...]) -> Token:

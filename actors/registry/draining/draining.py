@@ -18,7 +18,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
-from raylite.actors.registry.draining.retirement import DrainingFollowerReplacer
+from raylite.actors.registry.draining.follower_replacement import DrainingFollowerReplacer
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.repair.audit import FollowerLogAudit
 from raylite.policies import limits
@@ -53,8 +53,8 @@ class DrainCoordinator:
         self._settings, self._request_node_check = settings, survey_soon
         self._drain_status_by_node: dict[str, DrainStatus] = {}
         self._draining_nodes_at_last_check: Mapping[str, bool] = {}
-        self._next_recheck_at = 0.0
-        self._drain_check_lock, self._wakeup = asyncio.Lock(), asyncio.Event()
+        self._next_drain_check_at = 0.0
+        self._drain_check_lock, self._drain_check_requested = asyncio.Lock(), asyncio.Event()
 
     async def run(self) -> None:
         """Check for drains until cancelled."""
@@ -62,18 +62,18 @@ class DrainCoordinator:
             self._follower_replacer.run(self._node_evacuator.critical_moves_done_event)
         )
         while True:
-            self._wakeup.clear()
+            self._drain_check_requested.clear()
             with contextlib.suppress(Error):  # the next check tries again
                 await self._check_drains()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.DRAIN_CHECK_SECONDS):
-                    await self._wakeup.wait()
+                    await self._drain_check_requested.wait()
 
     async def start_drain(self, node: str) -> DrainStatus:
         """Start to drain a node, and return the progress. See `Registry.drain`."""
         async with self._drain_check_lock:  # two requests must not each count on the other's node
             if node not in await self._cluster.draining_nodes():
-                if not self._has_other_node(await self._node_surveyor.live_nodes(), (node,)):
+                if not self._has_node_to_move_to(await self._node_surveyor.live_nodes(), (node,)):
                     raise NotAllowed(
                         f"draining node {node[:8]}",
                         f"Nothing was changed, because {_NO_OTHER_NODE_MESSAGE}. Add a node first, or stop raylite "
@@ -110,7 +110,7 @@ class DrainCoordinator:
             overview, actors=actors, drains=tuple(self._drain_status_by_node.values())
         )
 
-    def _has_other_node(self, nodes: Sequence[Node], leaving: Collection[str]) -> bool:
+    def _has_node_to_move_to(self, nodes: Sequence[Node], leaving: Collection[str]) -> bool:
         held = {site.node for site in self._node_surveyor.follower_sites}
         return not self._settings.virtual and has_usable_node_after_drain(nodes, held, leaving)
 
@@ -121,13 +121,13 @@ class DrainCoordinator:
             if (
                 draining == self._draining_nodes_at_last_check
                 and are_all_done
-                and (not draining or boottime() < self._next_recheck_at)
+                and (not draining or boottime() < self._next_drain_check_at)
             ):
                 return
             await self._advance_drains(draining)
             if draining != self._draining_nodes_at_last_check:
                 self._request_node_check()
-            self._draining_nodes_at_last_check, self._next_recheck_at = (
+            self._draining_nodes_at_last_check, self._next_drain_check_at = (
                 draining,
                 boottime() + limits.DRAINED_NODE_RECHECK_SECONDS,
             )
@@ -135,7 +135,7 @@ class DrainCoordinator:
     async def _advance_drains(self, draining: Mapping[str, bool]) -> None:
         """Update the status of each draining node, and start the next actor moves and follower replacements."""
         nodes, sites = await self._node_surveyor.live_nodes(), self._node_surveyor.follower_sites
-        alive, can_leave = {node.id for node in nodes}, self._has_other_node(nodes, draining)
+        alive, can_leave = {node.id for node in nodes}, self._has_node_to_move_to(nodes, draining)
         actors = await self._find_actors_on_nodes(alive.intersection(draining), sites)
         statuses: dict[str, DrainStatus] = {}
         for node, by_ray in draining.items():
@@ -144,7 +144,7 @@ class DrainCoordinator:
             if own or there or not by_ray:  # the autoscaler also drains nodes that raylite has never used
                 status = await self._check_node(DrainStatus(node, by_ray, there), own, is_alive=node in alive)
                 statuses[node] = msgspec.structs.replace(
-                    status, problem=self._describe_problem(status, can_leave)
+                    status, problem=self._describe_drain_blocker(status, can_leave)
                 )
 
         unfinished = [one for one in statuses.values() if not one.done]
@@ -153,7 +153,7 @@ class DrainCoordinator:
             one.node not in self._drain_status_by_node or (one.by_ray and not can_leave) for one in unfinished
         ):
             self._node_evacuator.start_log_uploads()
-        self._log_changes(statuses)
+        self._log_drain_status_changes(statuses)
         done = {node for node, status in statuses.items() if status.done}
         self._node_surveyor.drained_followers = {site.follower for site in sites if site.node in done}
         self._drain_status_by_node = {
@@ -164,7 +164,7 @@ class DrainCoordinator:
         has_target = can_leave and any(site.node in alive and site.node not in draining for site in sites)
         followers = {site.follower for site in sites}
         movable = {actor: node for actor, node in actors.items() if has_target and actor not in followers}
-        self._node_evacuator.start_next_moves(movable, self._wakeup.set)
+        self._node_evacuator.start_next_moves(movable, self._drain_check_requested.set)
         members_on = {one.node for one in unfinished if one.databases and can_leave}
         self._follower_replacer.set_followers_to_replace(
             [site.follower for site in sites if site.node in members_on]
@@ -192,7 +192,7 @@ class DrainCoordinator:
         await self._stop_followers(followers, found.actors)
         return msgspec.structs.replace(found, actors=())
 
-    def _describe_problem(self, status: DrainStatus, can_leave: bool) -> str:
+    def _describe_drain_blocker(self, status: DrainStatus, can_leave: bool) -> str:
         if not self._node_surveyor.has_scanned_disks:
             return "the registry is still looking for followers"
         if not status.done and not can_leave:
@@ -231,7 +231,7 @@ class DrainCoordinator:
         for follower in running:
             await self._cluster.kill_actor(follower)
 
-    def _log_changes(self, statuses: Mapping[str, DrainStatus]) -> None:
+    def _log_drain_status_changes(self, statuses: Mapping[str, DrainStatus]) -> None:
         for node, status in statuses.items():
             before = self._drain_status_by_node.get(node)
             if before is None or before.done != status.done:

@@ -39,7 +39,7 @@ from raylite.policies.system import (
 
 T = TypeVar("T")
 
-_MOVE_PAUSE_SECONDS: Final = 0.1
+_PAUSE_AFTER_ACTOR_MOVE_SECONDS: Final = 0.1
 """Pause after a move. It keeps a move that had no effect from being repeated in a tight loop."""
 _MAX_CONCURRENT_GUEST_MOVES: Final = 16
 _MAX_CONCURRENT_DEDICATED_MOVES: Final = 2 * limits.MAX_WAKES_FOR_REPAIR_PER_NODE
@@ -68,7 +68,7 @@ class NodeEvacuator:
         settings: Settings,
         spawn: SpawnTask,
     ) -> None:
-        self._databases, self._database_mover, self._hosts, self._node_surveyor = (
+        self._databases, self._database_mover, self._host_pool, self._node_surveyor = (
             databases,
             moves,
             hosts,
@@ -99,10 +99,16 @@ class NodeEvacuator:
 
     async def _upload_logs(self) -> None:
         seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS
-        primaries = (REGISTRY_ACTOR_NAME, *map(primary_name, self._databases.awake_databases.dedicated_names))
+        primaries = (
+            REGISTRY_ACTOR_NAME,
+            *map(primary_name, self._databases.awake_databases.dedicated_database_names),
+        )
         await asyncio.gather(
             *(self._cluster.actor_proxy(Primary, one, seconds=seconds).flush() for one in primaries),
-            *(self._cluster.actor_proxy(Host, one, seconds=seconds).flush() for one in self._hosts.names),
+            *(
+                self._cluster.actor_proxy(Host, one, seconds=seconds).flush()
+                for one in self._host_pool.host_names
+            ),
             return_exceptions=True,
         )
         self._is_uploading_logs = False
@@ -117,12 +123,12 @@ class NodeEvacuator:
         }
         # A move that has failed does not hold up the later ones.
         stage = min(
-            (_evacuation_stage(actor) for actor in actors if actor not in self.move_errors_by_actor),
+            (_evacuation_order_of_actor(actor) for actor in actors if actor not in self.move_errors_by_actor),
             default=0,
         )
         for actor, node in actors.items():
             if actor not in self._moving_actors and (
-                _evacuation_stage(actor) <= stage or actor in self.move_errors_by_actor
+                _evacuation_order_of_actor(actor) <= stage or actor in self.move_errors_by_actor
             ):
                 self._moving_actors.add(actor)
                 self._spawn(self._attempt_move(actor, node, moved))
@@ -130,7 +136,7 @@ class NodeEvacuator:
 
     def _update_critical_moves_done_event(self) -> None:
         if any(
-            _evacuation_stage(actor) <= _evacuation_stage(HOST_NAME_PREFIX)
+            _evacuation_order_of_actor(actor) <= _evacuation_order_of_actor(HOST_NAME_PREFIX)
             for actor in self._moving_actors - self.move_errors_by_actor.keys()
         ):
             self.critical_moves_done_event.clear()
@@ -145,13 +151,13 @@ class NodeEvacuator:
             await asyncio.sleep(limits.DRAIN_CHECK_SECONDS)
         else:
             self.move_errors_by_actor.pop(actor, None)
-            await asyncio.sleep(_MOVE_PAUSE_SECONDS)
+            await asyncio.sleep(_PAUSE_AFTER_ACTOR_MOVE_SECONDS)
         self._moving_actors.discard(actor)
         moved()
 
     async def _move_actor(self, actor: str, node: str) -> None:
         if actor.startswith(HOST_NAME_PREFIX):
-            await self._move_host(self._hosts[actor])
+            await self._move_host(self._host_pool[actor])
         elif (await self._cluster.actor_process_state(actor)).node != node:
             return
         elif actor == ROUTING_ACTOR_NAME:
@@ -201,7 +207,7 @@ class NodeEvacuator:
             self._databases.awake_databases.guests(host.name), key=lambda one: -rates.get(one, 0.0)
         )
         await run_with_concurrency_limit(self._hosted_move_semaphore, partial(self._move_guest, host), guests)
-        await self._hosts.remove(host.name)
+        await self._host_pool.remove(host.name)
 
     async def _move_guest(self, source: HostSupervisor, actor: str) -> None:
         entry, node = self._databases.find_active(database_of_actor(actor)), ""
@@ -227,8 +233,10 @@ class NodeEvacuator:
             )
         sites = await self._node_surveyor.available_follower_sites(cached=True)
         if name := next((site.follower for site in sites if site.node == node), ""):
-            follower = self._cluster.actor_proxy(Follower, name, seconds=limits.DRAIN_PREFETCH_SECONDS)
-            await follower.prefetch(entry.database_id)
+            follower = self._cluster.actor_proxy(
+                Follower, name, seconds=limits.DRAIN_DOWNLOAD_TIMEOUT_SECONDS
+            )
+            await follower.prefetch_database_file(entry.database_id)
 
     async def _choose_target_follower_site(self, region: str) -> FollowerLocation:
         """Return the location of a follower on a node that is not draining, as near to `region` as possible."""
@@ -243,7 +251,7 @@ class NodeEvacuator:
         return sites[int(machine.current_machine.random() * len(sites))]
 
 
-def _evacuation_stage(actor: str) -> int:
+def _evacuation_order_of_actor(actor: str) -> int:
     stages = (ROUTING_ACTOR_NAME,), (REGISTRY_ACTOR_NAME,), ("primary:", HOST_NAME_PREFIX), ("replica:",)
     return next((number for number, names in enumerate(stages) if actor.startswith(names)), len(stages))
 

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Sequence
 
 from raylite.actors.cold.fork import fork_start_position
-from raylite.actors.cold.recovery import recovered_log_base
+from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.registry.followers.calls import FollowerClient
@@ -166,7 +166,7 @@ class LogBootstrapper:
 def initial_log_base(entry: DatabaseEntry, members: Members) -> LogBase | None:
     """Return where the log of a fork or a recovered database begins. Cold storage has the earlier entries."""
     if entry.last_recovery is not None:
-        return recovered_log_base(entry.last_recovery, members)
+        return log_start_after_recovery(entry.last_recovery, members)
     if entry.fork_origin is None:
         return None
     position = fork_start_position(entry.database_id, Bookmark.parse(entry.fork_origin.bookmark))

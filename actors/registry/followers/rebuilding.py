@@ -15,7 +15,7 @@ import msgspec
 from raylite.actors.cold.archive import Archive, shorten_corrupt_error_summary
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.names import archive_folder
-from raylite.actors.cold.recovery import RecoveryStagingStore, archive_recovery_entry, plan_recovery
+from raylite.actors.cold.recovery import RecoveryStagingStore, plan_recovery, upload_epoch_start_entry
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.uploader import chunks_before_clock_regression
 from raylite.actors.core import messages as m
@@ -134,7 +134,7 @@ class DatabaseRebuilder:
                 await self._discard_stale_rescued_entries(
                     entry.database_id, left.logs_by_follower[left.follower_with_longest_log]
                 )
-            await self._rescue_unarchived_entries(
+            await self._upload_unarchived_follower_entries(
                 entry.database_id,
                 left.follower_with_longest_log,
                 left.logs_by_follower[left.follower_with_longest_log].incarnation,
@@ -210,7 +210,9 @@ class DatabaseRebuilder:
 
         await asyncio.to_thread(drop)
 
-    async def _rescue_unarchived_entries(self, database_id: str, follower: str, incarnation: str) -> None:
+    async def _upload_unarchived_follower_entries(
+        self, database_id: str, follower: str, incarnation: str
+    ) -> None:
         archive = self._open_archive_with_rescued_entries(database_id)
         held = await asyncio.to_thread(archive.inspect)
         if held is None:
@@ -250,7 +252,7 @@ class DatabaseRebuilder:
             )
         return found
 
-    async def write_log_base(self, entry: DatabaseEntry) -> None:
+    async def archive_recovered_log_start(self, entry: DatabaseEntry) -> None:
         """Write the base of a recovered database's new log to cold storage. Call this before followers join.
 
         Raises:
@@ -266,12 +268,12 @@ class DatabaseRebuilder:
                 f"{shorten_corrupt_error_summary(entry.last_recovery.problem).removesuffix('.')}",
                 f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
             )
-        await asyncio.to_thread(self._write_log_base_blocking, entry.database_id, entry.last_recovery)
+        await asyncio.to_thread(self._archive_log_start_blocking, entry.database_id, entry.last_recovery)
 
-    def _write_log_base_blocking(self, database_id: str, rebuilt: RecoveryPoint) -> None:
+    def _archive_log_start_blocking(self, database_id: str, rebuilt: RecoveryPoint) -> None:
         archive = self._open_archive(database_id)
         RecoveryStagingStore(archive.store, database_id).publish_staged_segments()
-        archive_recovery_entry(archive, rebuilt, SnapshotUpload(token_hex(8), boottime))
+        upload_epoch_start_entry(archive, rebuilt, SnapshotUpload(token_hex(8), boottime))
 
     def _open_archive_with_rescued_entries(self, database_id: str) -> Archive:
         """Return a database's archive, including the entries that a recovery has copied from a surviving follower."""

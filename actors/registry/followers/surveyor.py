@@ -16,9 +16,9 @@ from raylite.policies.errors import Error
 from raylite.policies.placement.storage_nodes import (
     ALL_USEFUL_NODES,
     NO_EXTRA_NODES,
-    ExtraNodeRequest,
+    ExtraFollowerNodeRequest,
     JournalScanScope,
-    serving_nodes,
+    nodes_for_starting_actors,
     usable_nodes,
 )
 from raylite.policies.system import FollowerLocation, Node, NodeSuitability
@@ -60,16 +60,16 @@ class NodeSurveyor:
         self._scanned_nodes = {site.node for site in sites}
         self._follower_added_at: dict[str, float] = {}
         self._disk_scan_retries: dict[str, _DiskScanRetry] = {}
-        self._draining_at_last_survey: dict[str, bool] | None = None
+        self._was_draining_by_node_at_last_scan: dict[str, bool] | None = None
         self._too_few_followers_since: float | None = None
-        self._survey_lock = asyncio.Lock()
+        self._disk_scan_lock = asyncio.Lock()
         self._live_nodes_by_id: dict[str, Node] = {}
-        self._cached_nodes_for_actors: Sequence[Node] = ()
+        self._cached_nodes_eligible_for_actors: Sequence[Node] = ()
 
     async def check_nodes(self) -> None:
         """Check the nodes and start missing followers. Record a failure in `problems` instead of raising it."""
         try:
-            await self._start_followers_and_survey()
+            await self._start_followers_and_scan_if_due()
         except Error as error:
             self._node_check_errors = (f"could not check the nodes and their followers: {error.summary}",)
         else:
@@ -85,10 +85,10 @@ class NodeSurveyor:
         await self._refresh_nodes(cached=cached)
         return [*self._live_nodes_by_id.values()]
 
-    async def nodes_for_actors(self, *, cached: bool = False) -> Sequence[Node]:
-        """Return the nodes on which new actors may be started. See `storage_nodes.serving_nodes`."""
+    async def nodes_eligible_for_actors(self, *, cached: bool = False) -> Sequence[Node]:
+        """Return the nodes on which new actors may be started. See `storage_nodes.nodes_for_starting_actors`."""
         await self._refresh_nodes(cached=cached)
-        return self._cached_nodes_for_actors
+        return self._cached_nodes_eligible_for_actors
 
     @property
     def has_scanned_disks(self) -> bool:
@@ -96,12 +96,12 @@ class NodeSurveyor:
 
         A restarted registry begins with the locations that were passed to its first process.
         """
-        return bool(self._simulated_regions) or self._draining_at_last_survey is not None
+        return bool(self._simulated_regions) or self._was_draining_by_node_at_last_scan is not None
 
     @property
     def draining_node_ids(self) -> frozenset[str]:
         """The ids of the nodes that were draining at the last refresh. Empty if all usable nodes are draining."""
-        if all(node.draining for node in self._cached_nodes_for_actors):
+        if all(node.draining for node in self._cached_nodes_eligible_for_actors):
             return frozenset()
         return frozenset(node.id for node in self._live_nodes_by_id.values() if node.draining)
 
@@ -109,7 +109,9 @@ class NodeSurveyor:
         """Return the regions in which raylite has nodes, or the simulated regions if there are any."""
         if self._simulated_regions:
             return self._simulated_regions
-        return tuple(dict.fromkeys(node.region for node in await self.nodes_for_actors(cached=cached)))
+        return tuple(
+            dict.fromkeys(node.region for node in await self.nodes_eligible_for_actors(cached=cached))
+        )
 
     async def follower_sites_on_live_nodes(self, *, cached: bool = False) -> tuple[FollowerLocation, ...]:
         """Return the locations of the followers on live nodes, except for followers that a drain has stopped."""
@@ -126,7 +128,7 @@ class NodeSurveyor:
         draining = self.draining_node_ids
         return tuple(site for site in present if site.node not in draining)
 
-    async def expand_to_more_nodes(self) -> list[str]:
+    async def expand_followers_to_more_nodes(self) -> list[str]:
         """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers' names.
 
         Raises an `Error` if that fails.
@@ -139,19 +141,19 @@ class NodeSurveyor:
 
     async def start_follower_on_unused_node(self) -> None:
         """Start a follower on one more node, if any is unused, to replace another follower. Raises an `Error`."""
-        if self._unused_nodes():
+        if self._usable_nodes_without_followers():
             held = {site.node for site in self.follower_sites if site.node in self._live_nodes_by_id}
             count = sum(self._live_nodes_by_id[node].suitability < NodeSuitability.EXCLUDED for node in held)
-            await self._start_followers_on_more_nodes(ExtraNodeRequest(wanted_node_count=count + 1))
+            await self._start_followers_on_more_nodes(ExtraFollowerNodeRequest(wanted_node_count=count + 1))
 
     async def ensure_followers_in_regions(self, regions: Collection[str]) -> None:
         """Start a follower in each of these regions in which raylite has no node yet, if possible. Never raises."""
         with contextlib.suppress(Error):  # the caller then uses the nearest region
             if missing := {*regions} - {"", *await self.regions(cached=True)}:
                 await self._refresh_nodes(cached=False)
-                if any(node.region in missing for node in self._unused_nodes()):
+                if any(node.region in missing for node in self._usable_nodes_without_followers()):
                     await self._start_followers_on_more_nodes(
-                        ExtraNodeRequest(wanted_regions=tuple(sorted(missing)))
+                        ExtraFollowerNodeRequest(wanted_regions=tuple(sorted(missing)))
                     )
 
     def is_recently_added_follower(self, follower: str) -> bool:
@@ -161,28 +163,28 @@ class NodeSurveyor:
             < limits.ACTOR_START_TIMEOUT_SECONDS
         )
 
-    def _unused_nodes(self) -> list[Node]:
+    def _usable_nodes_without_followers(self) -> list[Node]:
         held = {site.node for site in self.follower_sites}
         return [node for node in usable_nodes([*self._live_nodes_by_id.values()]) if node.id not in held]
 
     async def _refresh_nodes(self, *, cached: bool) -> None:
         if not (cached and self._live_nodes_by_id):
             self._live_nodes_by_id = {node.id: node for node in await self._cluster.nodes()}
-            self._update_nodes_for_actors()
+            self._update_nodes_eligible_for_actors()
 
-    def _update_nodes_for_actors(self) -> None:
+    def _update_nodes_eligible_for_actors(self) -> None:
         live = [*self._live_nodes_by_id.values()]
-        self._cached_nodes_for_actors = (
-            serving_nodes(live, {site.node for site in self.follower_sites}) or live
+        self._cached_nodes_eligible_for_actors = (
+            nodes_for_starting_actors(live, {site.node for site in self.follower_sites}) or live
         )
 
-    async def _start_followers_on_more_nodes(self, growth: ExtraNodeRequest) -> None:
+    async def _start_followers_on_more_nodes(self, growth: ExtraFollowerNodeRequest) -> None:
         if not self._simulated_regions:
-            async with self._survey_lock:
+            async with self._disk_scan_lock:
                 await self._scan_disks_and_start_followers(growth, spare=False)
 
-    async def _start_followers_and_survey(self) -> None:
-        async with self._survey_lock:
+    async def _start_followers_and_scan_if_due(self) -> None:
+        async with self._disk_scan_lock:
             available = await self.available_follower_sites()
             await self._cluster.start_followers(available)
             if self._simulated_regions:
@@ -195,7 +197,7 @@ class NodeSurveyor:
             )
             if (
                 is_overdue
-                or self._draining_at_last_survey != self._is_draining_by_node()
+                or self._was_draining_by_node_at_last_scan != self._is_draining_by_node()
                 or self._unscanned_nodes(now)
             ):
                 await self._scan_disks_and_start_followers(NO_EXTRA_NODES, spare=is_overdue)
@@ -215,9 +217,9 @@ class NodeSurveyor:
         unscanned = (node for node in self._live_nodes_by_id.values() if node.id not in self._scanned_nodes)
         return [node.id for node in unscanned if not node.draining and node.id not in waiting]
 
-    async def _scan_disks_and_start_followers(self, growth: ExtraNodeRequest, *, spare: bool) -> None:
+    async def _scan_disks_and_start_followers(self, growth: ExtraFollowerNodeRequest, *, spare: bool) -> None:
         live, before = self._live_nodes_by_id, self._is_draining_by_node()
-        if any(before.values()) and before != self._draining_at_last_survey:
+        if any(before.values()) and before != self._was_draining_by_node_at_last_scan:
             # A dead node may return with its journal, but a draining one will not.
             spare |= len(await self.available_follower_sites(cached=True)) < limits.FOLLOWERS
         new = self._unscanned_nodes(math.inf if spare or growth.wants_all_useful_nodes else self._clock())
@@ -229,9 +231,9 @@ class NodeSurveyor:
             site.follower: self._clock() for site in found.follower_sites if site not in self.follower_sites
         }
         self.follower_sites, self._disk_problems = found.follower_sites, found.problems
-        self._update_nodes_for_actors()
+        self._update_nodes_eligible_for_actors()
         # A node that was lost or drained during the survey causes another one.
-        self._draining_at_last_survey = dict.fromkeys(self._is_draining_by_node(), False) | before
+        self._was_draining_by_node_at_last_scan = dict.fromkeys(self._is_draining_by_node(), False) | before
         if spare:
             self._too_few_followers_since = None
         self._scanned_nodes = {

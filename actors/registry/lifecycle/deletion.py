@@ -36,14 +36,14 @@ class DatabaseDeleter:
         """Delete a database once its primary has uploaded its last writes. See `Registry.delete`."""
         while True:
             seen = await self._databases.get(name, database_id)
-            database_id, instance = seen.database_id, self._reconciler.primary_instance(name)
+            database_id, instance = seen.database_id, self._reconciler.tracked_primary(name)
             until = (
                 await self._quiesce_and_upload(seen)
                 if self._has_cold_storage and not seen.is_hibernating
                 else math.inf
             )
             async with self._databases.lock_entry(seen) as entry:
-                has_moved = until < math.inf and self._reconciler.primary_instance(name) is not instance
+                has_moved = until < math.inf and self._reconciler.tracked_primary(name) is not instance
                 if (seen.is_hibernating and not entry.is_hibernating) or has_moved or boottime() >= until:
                     continue  # a primary may have acknowledged writes that are not in cold storage
                 try:

@@ -22,15 +22,15 @@ from raylite.policies.placement.hosts import excess_guests
 from raylite.policies.quorum import Members
 from raylite.policies.system import database_of_actor, primary_name
 
-EVICTION_IDLE_SECONDS: Final = 0.25
+MIN_IDLE_SECONDS_BEFORE_EVICTION: Final = 0.25
 """Minimum idle time before a host evicts a primary or replica. The client that woke it may still be connecting."""
-_MAX_PENDING_CLOSES_PER_HOST: Final = 64
+_MAX_PENDING_GUEST_CLOSES_PER_HOST: Final = 64
 """Maximum number of one host's guests that are being closed or are queued for it."""
 _MAX_CONCURRENT_ACTOR_CLOSES_PER_HOST: Final = 8
 """Maximum number of one host's actors that upload their logs and close at the same time."""
 _ACTOR_CLOSE_RETRY_SECONDS: Final = 2.0
 """Time before another attempt to close a hosted primary or replica. The host's other guests are tried meanwhile."""
-_MAX_RETRY_SECONDS_WITH_REPLICAS: Final = 30.0
+_MAX_HIBERNATION_RETRY_SECONDS: Final = 30.0
 """Maximum delay before another attempt to hibernate a database that has replicas.
 
 Its primary can be idle for days while a replica is in use.
@@ -57,8 +57,8 @@ class Hibernator:
         self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
         self.hibernate_after_seconds, self._spawn, self._on_hibernated = seconds, spawn, on_hibernated
         self._closing_actors_by_host: dict[str, set[str]] = {}
-        self._close_semaphore_by_host: dict[str, asyncio.Semaphore] = {}
-        self._close_retry_times_by_host: dict[str, dict[str, float]] = {}
+        self._guest_close_semaphore_by_host: dict[str, asyncio.Semaphore] = {}
+        self._guest_close_retry_times_by_host: dict[str, dict[str, float]] = {}
 
     async def hibernate_if_idle(self, entry: DatabaseEntry) -> bool:
         """Hibernate a database if it has been idle for `seconds`. Return whether it hibernated."""
@@ -78,9 +78,9 @@ class Hibernator:
             Unreachable: Ray's head does not respond, so a wake could not start an actor. An evicted database
                 hibernates nevertheless, because it wakes in a host.
         """
-        if not self._reconciler.has_host_received_full_assignments(entry):
+        if not self._reconciler.has_host_received_full_guest_list(entry):
             return False
-        instance = self._reconciler.primary_instance(entry.name)
+        instance = self._reconciler.tracked_primary(entry.name)
         replicas = (self._fetch_idle_seconds(one.actor, one.host) for one in entry.route.replicas)
         primary = (
             () if entry.primary_host else (self._fetch_idle_seconds(primary_name(entry.name), ""),)
@@ -96,7 +96,7 @@ class Hibernator:
             boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
         )  # later, the primary restarts and accepts writes
         async with self._databases.lock_entry(entry) as now:
-            is_same_primary = self._reconciler.primary_instance(entry.name) is instance
+            is_same_primary = self._reconciler.tracked_primary(entry.name) is instance
             if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:
                 return False
             try:
@@ -111,10 +111,10 @@ class Hibernator:
     def unclosable_guests(self, host: str) -> tuple[str, ...]:
         """Return the guests of a host that recently could not be closed."""
         now = boottime()
-        self._close_retry_times_by_host[host] = {
-            actor: at for actor, at in self._close_retry_times_by_host.get(host, {}).items() if at > now
+        self._guest_close_retry_times_by_host[host] = {
+            actor: at for actor, at in self._guest_close_retry_times_by_host.get(host, {}).items() if at > now
         }
-        return tuple(self._close_retry_times_by_host[host])
+        return tuple(self._guest_close_retry_times_by_host[host])
 
     def on_host_report(self, host: str, report: HostReport) -> None:
         """Close a host's actors that are due to hibernate.
@@ -139,8 +139,8 @@ class Hibernator:
             )
             is_due = bool(self.hibernate_after_seconds) and idle_seconds >= due_seconds
             is_due = is_due and (is_primary or not has_static_replicas(entry))
-            is_evicted = excess > 0 and idle_seconds >= EVICTION_IDLE_SECONDS
-            if (is_due or is_evicted) and len(closing) < _MAX_PENDING_CLOSES_PER_HOST:
+            is_evicted = excess > 0 and idle_seconds >= MIN_IDLE_SECONDS_BEFORE_EVICTION
+            if (is_due or is_evicted) and len(closing) < _MAX_PENDING_GUEST_CLOSES_PER_HOST:
                 excess -= 1
                 closing.add(actor)
                 self._spawn(self._close_guest(host, entry, actor, idle_seconds, is_evicted=is_evicted))
@@ -149,7 +149,7 @@ class Hibernator:
         self, host: str, entry: DatabaseEntry, actor: str, idle_seconds: float, *, is_evicted: bool
     ) -> None:
         is_closed = False
-        async with self._close_semaphore_by_host.setdefault(
+        async with self._guest_close_semaphore_by_host.setdefault(
             host, asyncio.Semaphore(_MAX_CONCURRENT_ACTOR_CLOSES_PER_HOST)
         ):
             with contextlib.suppress(Error):
@@ -157,14 +157,14 @@ class Hibernator:
                     is_closed = await self._close_replica(entry, actor)
                 elif is_evicted:
                     is_closed = await self.hibernate(
-                        entry, EVICTION_IDLE_SECONDS, compacts=True, is_evicted=True
+                        entry, MIN_IDLE_SECONDS_BEFORE_EVICTION, compacts=True, is_evicted=True
                     )
                 else:
                     is_closed = await self.hibernate_if_idle(entry)
         self._closing_actors_by_host[host].discard(actor)
         if not is_closed:
-            seconds = min(idle_seconds / 2, _MAX_RETRY_SECONDS_WITH_REPLICAS) if entry.route.replicas else 0.0
-            self._close_retry_times_by_host[host][actor] = boottime() + max(
+            seconds = min(idle_seconds / 2, _MAX_HIBERNATION_RETRY_SECONDS) if entry.route.replicas else 0.0
+            self._guest_close_retry_times_by_host[host][actor] = boottime() + max(
                 seconds, _ACTOR_CLOSE_RETRY_SECONDS
             )
 
@@ -179,7 +179,7 @@ class Hibernator:
     async def _fetch_idle_seconds(self, actor: str, host: str) -> float:
         try:
             copy = self._cluster.actor_proxy(
-                ActorService, actor, host=host, seconds=limits.LIVENESS_CHECK_SECONDS
+                ActorService, actor, host=host, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
             )
             return (await copy.status()).idle_seconds
         except Error:  # an actor that does not respond serves no client

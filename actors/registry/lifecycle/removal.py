@@ -21,7 +21,7 @@ from raylite.policies.limits import (
     COLD_LONGEST_RETRY_SECONDS,
     COLD_RETENTION_CHECK_SECONDS,
     FOLLOWER_GONE_SECONDS,
-    REPEAT_DATABASE_DROP_DELAY_SECONDS,
+    RESEND_LOG_DROP_DELAY_SECONDS,
     UNREFERENCED_OBJECT_GRACE_SECONDS,
 )
 from raylite.policies.system import Settings
@@ -33,7 +33,7 @@ class FollowerDataRemover:
     """Asks the followers to drop deleted databases, until none of them can hold any data.
 
     A follower drops its log and removes the database's files on its node. Every follower is asked immediately, and
-    again after `REPEAT_DATABASE_DROP_DELAY_SECONDS`, when no pending start of a process can create files any more. An
+    again after `RESEND_LOG_DROP_DELAY_SECONDS`, when no pending start of a process can create files any more. An
     absent follower is asked when it returns. After `FOLLOWER_GONE_SECONDS` it is no longer awaited, because it checks
     its own logs with the registry on its return.
 
@@ -61,7 +61,7 @@ class FollowerDataRemover:
             seconds = (now_us - one.deleted_us) / 1e6
             if (
                 await self._drop_database_on_followers(one, present, responsive, seconds)
-                and seconds >= REPEAT_DATABASE_DROP_DELAY_SECONDS
+                and seconds >= RESEND_LOG_DROP_DELAY_SECONDS
             ):
                 await self._catalogue.mark_dropped_by_followers(one.database_id)
                 if not self._has_cold_storage:
@@ -78,7 +78,7 @@ class FollowerDataRemover:
         since the deletion.
         """
         done = self._followers_that_confirmed_drop.setdefault(
-            (deleted.database_id, seconds >= REPEAT_DATABASE_DROP_DELAY_SECONDS), set()
+            (deleted.database_id, seconds >= RESEND_LOG_DROP_DELAY_SECONDS), set()
         )
         asked = sorted(responsive - done)
         request = m.Drop(deleted.database_id)
@@ -126,7 +126,7 @@ class ColdStorageRemover:
         is_foreign: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         self.last_error_message, self._is_store_unavailable = "", False
-        self._open_store_at, self._has_conflicting_archive = open_at, is_foreign
+        self._open_store_at_location, self._has_conflicting_catalogue_archive = open_at, is_foreign
         self._catalogue, self._follower_data_remover, self._settings = catalogue, removal, settings
         self._clock_us = clock_us
 
@@ -161,8 +161,8 @@ class ColdStorageRemover:
                 settled_at = await asyncio.to_thread(update_retention_reference_time, store, now)
                 if (
                     settled_at is not None
-                    and self._has_conflicting_archive is not None
-                    and await self._has_conflicting_archive()
+                    and self._has_conflicting_catalogue_archive is not None
+                    and await self._has_conflicting_catalogue_archive()
                 ):
                     problems.append(
                         "deleted databases are not removed from cold storage, because cold storage holds a "
@@ -230,6 +230,6 @@ class ColdStorageRemover:
             self._follower_data_remover.has_pending_tombstones = True
 
     def _open_cold_store(self) -> Store:
-        store = self._open_store_at(self._settings.cold)
+        store = self._open_store_at_location(self._settings.cold)
         marker.check_owner_and_upgrade_format(store, self._settings.system_id)
         return store

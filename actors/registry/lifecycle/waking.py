@@ -12,7 +12,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Overloaded, Unreachable
 
-_WAKE_WAIT_SECONDS: Final = 0.8 * limits.ACTOR_CALL_TIMEOUT_SECONDS
+_DATABASE_WAKE_TIMEOUT_SECONDS: Final = 0.8 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 """Time that a request waits for a database to wake.
 
 It is shorter than the call's timeout, so the caller learns the reason for the delay and can call again.
@@ -24,7 +24,7 @@ _MAX_CONCURRENT_WAKES: Final = 64
 
 Their writes fit one group commit.
 """
-_MAX_WAITING_WAKES: Final = 10_000
+_MAX_DATABASES_WAITING_TO_WAKE: Final = 10_000
 
 WakeResultFuture = asyncio.Future[DatabaseEntry | Error]
 
@@ -45,21 +45,24 @@ class DatabaseWaker:
         With `briefly`, the database will soon hibernate again, so it takes no dedicated slot. See `Registry.wake`.
         """
         if name not in self._pending_wakes_by_name:
-            entry, instance = self._databases.find_active(name), self._reconciler.primary_instance(name)
+            entry, instance = self._databases.find_active(name), self._reconciler.tracked_primary(name)
             if entry and instance and instance.is_started:
                 return entry
-            if len(self._pending_wakes_by_name) >= _MAX_WAITING_WAKES:
-                raise Overloaded(f"{_MAX_WAITING_WAKES:,} databases are waiting to wake.", _MAX_WAITING_WAKES)
+            if len(self._pending_wakes_by_name) >= _MAX_DATABASES_WAITING_TO_WAKE:
+                raise Overloaded(
+                    f"{_MAX_DATABASES_WAITING_TO_WAKE:,} databases are waiting to wake.",
+                    _MAX_DATABASES_WAITING_TO_WAKE,
+                )
             self._pending_wakes_by_name[name] = asyncio.get_running_loop().create_future()
             self._spawn(self._wake(name, briefly=briefly))
         awaited = "a host"
         try:
-            async with asyncio.timeout(_WAKE_WAIT_SECONDS):
+            async with asyncio.timeout(_DATABASE_WAKE_TIMEOUT_SECONDS):
                 outcome = await asyncio.shield(self._pending_wakes_by_name[name])
                 if isinstance(outcome, Error):
                     raise outcome
                 awaited = "other databases"
-                while (instance := self._reconciler.primary_instance(name)) and not instance.is_started:  # noqa: ASYNC110
+                while (instance := self._reconciler.tracked_primary(name)) and not instance.is_started:  # noqa: ASYNC110
                     await asyncio.sleep(_PRIMARY_START_POLL_SECONDS)
         except TimeoutError:
             raise Unreachable(

@@ -55,47 +55,47 @@ class PlacementBalancer:
         )
         self._config, self._spawn = config, spawn
         self._busy_databases = promotion.BusyDatabases()
-        self._databases_to_check: dict[str, None] = {}
+        self._pending_placement_checks: dict[str, None] = {}
         self._move_retry_at_by_database: dict[str, float] = {}
-        self._cooldown_end_by_database: dict[str, float] = {}
-        self._wakeup = asyncio.Event()
+        self._move_cooldown_end_by_database: dict[str, float] = {}
+        self._rebalance_requested = asyncio.Event()
 
     def schedule_placement_check(self, name: str) -> None:
         """Schedule a check that moves a database if it does not run as its `PlacementMode` requires."""
-        self._databases_to_check[name] = None
-        self._wakeup.set()
+        self._pending_placement_checks[name] = None
+        self._rebalance_requested.set()
 
     def on_host_report(self, host: HostSupervisor, report: HostReport) -> None:
         """Record the load in a host's report, and start to replace the host if one of its guests is stuck."""
         self._busy_databases.record_query_rates(report.busy_actors, boottime())
         if self._busy_databases.promotion_candidates(boottime()):
-            self._wakeup.set()
+            self._rebalance_requested.set()
         if report.stuck_actors and not host.has_stuck_guest:
             host.has_stuck_guest = True
             self._spawn(self._replace_stuck_host(host, report.stuck_actors))
 
     async def run(self) -> None:
         """Move databases between hosts and dedicated actors as their load and placement require, until cancelled."""
-        self._databases_to_check |= dict.fromkeys(
+        self._pending_placement_checks |= dict.fromkeys(
             self._databases.awake_databases.entries_by_name
         )  # the system's placement may have changed
         while True:
-            self._wakeup.clear()
+            self._rebalance_requested.clear()
             now = boottime()
             self._move_retry_at_by_database = {
                 name: at for name, at in self._move_retry_at_by_database.items() if at > now
             }
-            self._cooldown_end_by_database = {
-                name: at for name, at in self._cooldown_end_by_database.items() if at > now
+            self._move_cooldown_end_by_database = {
+                name: at for name, at in self._move_cooldown_end_by_database.items() if at > now
             }
-            for name in [*self._databases_to_check]:
+            for name in [*self._pending_placement_checks]:
                 if name not in self._move_retry_at_by_database:
                     await self._enforce_placement(name)
             with contextlib.suppress(Error):
                 await self._promote_busiest_to_dedicated()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_MOVE_RETRY_SECONDS if self._databases_to_check else None):
-                    await self._wakeup.wait()
+                async with asyncio.timeout(_MOVE_RETRY_SECONDS if self._pending_placement_checks else None):
+                    await self._rebalance_requested.wait()
 
     async def _replace_stuck_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
         log.write_event(
@@ -106,7 +106,7 @@ class PlacementBalancer:
         host.has_stuck_guest = False
 
     async def _enforce_placement(self, name: str) -> None:
-        del self._databases_to_check[name]
+        del self._pending_placement_checks[name]
         entry = self._databases.awake_databases.entries_by_name.get(name)
         if entry is None or self._placement_mode(entry) is not (
             PlacementMode.DEDICATED if entry.primary_host else PlacementMode.SHARED
@@ -118,7 +118,7 @@ class PlacementBalancer:
             if entry.primary_host
             else self._database_mover.demote_to_host,
         )
-        self._databases_to_check[name] = (
+        self._pending_placement_checks[name] = (
             None  # the move may have failed, or the placement may have changed again
         )
 
@@ -126,10 +126,10 @@ class PlacementBalancer:
         awake = self._databases.awake_databases
         for name, rate in self._busy_databases.promotion_candidates(boottime()):
             entry = self._databases.find_active(name)
-            if entry is None or not entry.primary_host or not self._may_move(entry):
+            if entry is None or not entry.primary_host or not self._may_move_database(entry):
                 continue
             slots = max_dedicated_databases(
-                self._config, len(await self._node_surveyor.nodes_for_actors(cached=True))
+                self._config, len(await self._node_surveyor.nodes_eligible_for_actors(cached=True))
             )
             if awake.occupied_slots("") >= slots:
                 displaced_name = promotion.database_to_demote(
@@ -152,11 +152,11 @@ class PlacementBalancer:
         self, name: str, move: Callable[[str], Awaitable[bool]], *, for_load: bool = False
     ) -> bool:
         entry = self._databases.find_active(name)
-        if for_load and (entry is None or not self._may_move(entry)):
+        if for_load and (entry is None or not self._may_move_database(entry)):
             return False
         with contextlib.suppress(Error):
             if await move(name):
-                self._cooldown_end_by_database[name] = boottime() + promotion.MIN_SECONDS_BETWEEN_MOVES
+                self._move_cooldown_end_by_database[name] = boottime() + promotion.MIN_SECONDS_BETWEEN_MOVES
                 return True
         self._move_retry_at_by_database[name] = boottime() + _MOVE_RETRY_SECONDS
         return False
@@ -164,9 +164,9 @@ class PlacementBalancer:
     def _placement_mode(self, entry: DatabaseEntry) -> PlacementMode:
         return effective_placement_mode(entry.placement, self._config)
 
-    def _may_move(self, entry: DatabaseEntry) -> bool:
+    def _may_move_database(self, entry: DatabaseEntry) -> bool:
         is_cooling_down = (
-            entry.name in self._cooldown_end_by_database or entry.name in self._move_retry_at_by_database
+            entry.name in self._move_cooldown_end_by_database or entry.name in self._move_retry_at_by_database
         )
         return self._placement_mode(entry) is PlacementMode.AUTO and not is_cooling_down
 
@@ -175,8 +175,8 @@ class PlacementBalancer:
         awake = self._databases.awake_databases
         entries = [
             awake.entries_by_name[name]
-            for name in awake.dedicated_names
-            if self._may_move(awake.entries_by_name[name])
+            for name in awake.dedicated_database_names
+            if self._may_move_database(awake.entries_by_name[name])
         ]
         if not entries:
             return {}
@@ -200,7 +200,7 @@ class PlacementBalancer:
             async with slots:
                 with contextlib.suppress(Error):
                     status = await self._cluster.actor_proxy(
-                        ActorService, actor, seconds=limits.LIVENESS_CHECK_SECONDS
+                        ActorService, actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
                     ).status()
                     counts[actor] = status.work.queries
 

@@ -26,18 +26,18 @@ from raylite.policies.placement.hosts import HostLoad
 from raylite.policies.quorum import majority
 from raylite.policies.restarts import RestartCause
 
-REPORT_POLL_SECONDS: Final = 1.0
+HOST_REPORT_LONG_POLL_SECONDS: Final = 1.0
 """Duration of one long poll for a host's report."""
 _HOST_PROBE_INTERVAL_SECONDS: Final = 0.25
 """Interval between polls of a host whose report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
-_REPORT_OVERDUE_SECONDS: Final = 1.0
+_HOST_REPORT_OVERDUE_SECONDS: Final = 1.0
 """Time by which a host's report may be late before the host gets no new guests."""
-_HOST_SILENT_SECONDS: Final = 3.0
+_HOST_SUSPECTED_AFTER_SECONDS: Final = 3.0
 """Time for which a host's report may be overdue before the host is suspected of having failed.
 
 Polls add load, so they then slow to one a second.
 """
-_ASSIGNMENT_WAIT_SECONDS: Final = 1.0
+_GUEST_ASSIGNMENT_TIMEOUT_SECONDS: Final = 1.0
 """Time to wait for a host to start or stop its guests as assigned. A slower host applies the change later."""
 _PARTITIONED_HOST_GRACE_SECONDS: Final = 5.0
 """Time for which a host may fail to reach a quorum of followers before it is moved to another node.
@@ -54,19 +54,19 @@ class HostSupervisorDependencies:
 
     Attributes:
         on_host_report: Called with each report of a host.
-        unclosable_guests: Returns the guests of a host that cannot be closed for now.
+        get_unclosable_guests: Returns the guests of a host that cannot be closed for now.
         on_capacity_change: Called when a host may have gained a free slot.
     """
 
     cluster: Cluster
     databases: DatabaseEntryStore
-    message_versions: MessageVersionCounter
+    message_version_counter: MessageVersionCounter
     node_surveyor: NodeSurveyor
     follower_client: FollowerClient
     failure_detector: FailureDetector
     spawn: SpawnTask
     on_host_report: Callable[[HostSupervisor, HostReport], None]
-    unclosable_guests: Callable[[str], tuple[str, ...]]
+    get_unclosable_guests: Callable[[str], tuple[str, ...]]
     on_capacity_change: Callable[[], None]
 
 
@@ -80,15 +80,15 @@ class HostSupervisor:
         capacity: The capacity in the host's last report, or 0.
         busiest_actor_query_rates: The busiest guests in the host's last report, with their queries per second.
         has_stuck_guest: Whether the host's process is about to be replaced, because a guest cannot be stopped.
-        has_received_full_assignments: Whether the host has applied a complete list of assignments from this registry.
+        has_received_full_guest_list: Whether the host has applied a complete list of assignments from this registry.
     """
 
     def __init__(self, name: str, node: str, context: HostSupervisorDependencies) -> None:
         self.name, self.region, self.node, self._dependencies = name, name.split(":")[1], node, context
-        self.capacity, self.has_stuck_guest, self.has_received_full_assignments = 0, False, False
+        self.capacity, self.has_stuck_guest, self.has_received_full_guest_list = 0, False, False
         self.busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
         self._cluster, self._awake_databases = context.cluster, context.databases.awake_databases
-        self._is_responding = self._are_assignments_synced = False
+        self._is_responding = self._are_guest_assignments_synced = False
         self._assignment_sync_request_id = 0
         self._assignment_sync_needed = asyncio.Event()
         self._partitioned_since: float | None = None
@@ -122,9 +122,11 @@ class HostSupervisor:
             self._stop_event.set()
 
     @property
-    def load(self) -> HostLoad:
+    def placement_load(self) -> HostLoad:
         """The host's load for placement decisions. Its capacity is 0 while the host cannot take guests."""
-        is_available = self._is_responding and self._are_assignments_synced and not self.is_about_to_stop
+        is_available = (
+            self._is_responding and self._are_guest_assignments_synced and not self.is_about_to_stop
+        )
         return HostLoad(
             self.name,
             self.node,
@@ -140,7 +142,7 @@ class HostSupervisor:
         If the request fails, the host is later sent the complete list of its assignments.
         """
         change, done = (
-            HostAssignments(self._dependencies.message_versions.next_version(), start, stop),
+            HostAssignments(self._dependencies.message_version_counter.next_version(), start, stop),
             asyncio.Event(),
         )
 
@@ -153,14 +155,14 @@ class HostSupervisor:
 
         self._dependencies.spawn(send())
         try:
-            async with asyncio.timeout(_ASSIGNMENT_WAIT_SECONDS):
+            async with asyncio.timeout(_GUEST_ASSIGNMENT_TIMEOUT_SECONDS):
                 await done.wait()
         except TimeoutError:
             if stop:  # if the database returned here first, the host would keep the old guest
                 self._request_assignment_sync()
 
     def _request_assignment_sync(self) -> None:
-        self._are_assignments_synced = False
+        self._are_guest_assignments_synced = False
         self._assignment_sync_needed.set()
 
     async def _run_assignment_sync(self) -> None:
@@ -172,7 +174,7 @@ class HostSupervisor:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
                 await self._dependencies.databases.catalogue.check_lease()
                 version, guests = (
-                    self._dependencies.message_versions.next_version(),
+                    self._dependencies.message_version_counter.next_version(),
                     self._awake_databases.guest_configs(self.name),
                 )
                 host = self._cluster.actor_proxy(Host, self.name)
@@ -181,7 +183,7 @@ class HostSupervisor:
                 self._assignment_sync_needed.set()
                 await asyncio.sleep(_HOST_PROBE_INTERVAL_SECONDS)
             else:
-                self._are_assignments_synced, self.has_received_full_assignments = (
+                self._are_guest_assignments_synced, self.has_received_full_guest_list = (
                     not self._assignment_sync_needed.is_set(),
                     True,
                 )
@@ -192,8 +194,8 @@ class HostSupervisor:
     async def refresh_report(self) -> None:
         """Fetch and handle the host's report now. Never raises."""
         with contextlib.suppress(Error):
-            host = self._cluster.actor_proxy(Host, self.name, seconds=limits.LIVENESS_CHECK_SECONDS)
-            self._handle_report(await host.report(0.0, self._dependencies.unclosable_guests(self.name)))
+            host = self._cluster.actor_proxy(Host, self.name, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
+            self._handle_report(await host.report(0.0, self._dependencies.get_unclosable_guests(self.name)))
 
     async def refresh_host_node(self) -> None:
         """Update `node` from Ray's record of the host. Raises an `Error`."""
@@ -245,10 +247,12 @@ class HostSupervisor:
         arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
         polling = asyncio.create_task(self._poll_for_report(arrived))
         try:
-            await asyncio.wait([arrived], timeout=REPORT_POLL_SECONDS + _REPORT_OVERDUE_SECONDS)
+            await asyncio.wait(
+                [arrived], timeout=HOST_REPORT_LONG_POLL_SECONDS + _HOST_REPORT_OVERDUE_SECONDS
+            )
             while not arrived.done():
                 self._is_responding = False
-                await asyncio.wait([arrived], timeout=_HOST_SILENT_SECONDS)
+                await asyncio.wait([arrived], timeout=_HOST_SUSPECTED_AFTER_SECONDS)
                 with contextlib.suppress(Error):
                     await self._replace_if_failed(arrived)
         finally:
@@ -259,16 +263,18 @@ class HostSupervisor:
         async def ask(seconds: float) -> None:
             with contextlib.suppress(Error):
                 host = self._cluster.actor_proxy(Host, self.name, seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
-                report = await host.report(seconds, self._dependencies.unclosable_guests(self.name))
+                report = await host.report(seconds, self._dependencies.get_unclosable_guests(self.name))
                 if not arrived.done():
                     arrived.set_result(report)
 
-        seconds = REPORT_POLL_SECONDS if self._is_responding else 0.0
-        eager_until = boottime() + seconds + _REPORT_OVERDUE_SECONDS + _HOST_SILENT_SECONDS
+        seconds = HOST_REPORT_LONG_POLL_SECONDS if self._is_responding else 0.0
+        eager_until = boottime() + seconds + _HOST_REPORT_OVERDUE_SECONDS + _HOST_SUSPECTED_AFTER_SECONDS
         while True:
             self._dependencies.spawn(ask(seconds))
             await asyncio.sleep(
-                seconds + _HOST_PROBE_INTERVAL_SECONDS if boottime() < eager_until else REPORT_POLL_SECONDS
+                seconds + _HOST_PROBE_INTERVAL_SECONDS
+                if boottime() < eager_until
+                else HOST_REPORT_LONG_POLL_SECONDS
             )
             seconds = 0.0
 
@@ -292,7 +298,9 @@ class HostSupervisor:
         if len(report.unresponsive_followers) < quorum or now < self._next_relocation_allowed_at:
             self._partitioned_since = None
             return
-        has_other_node = len(await self._dependencies.node_surveyor.nodes_for_actors(cached=True)) > 1
+        has_other_node = (
+            len(await self._dependencies.node_surveyor.nodes_eligible_for_actors(cached=True)) > 1
+        )
         if (
             not has_other_node
             or len(
@@ -309,7 +317,7 @@ class HostSupervisor:
             self._next_relocation_allowed_at = (
                 now
                 + _MIN_HOST_RELOCATION_INTERVAL_SECONDS
-                * self._dependencies.failure_detector.backoff_factor(self.name)
+                * self._dependencies.failure_detector.failure_timeout_multiplier(self.name)
             )
             log.write_event(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
             await self._replace_after_failure(RestartCause.NODE_LOST)

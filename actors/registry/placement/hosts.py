@@ -34,7 +34,7 @@ _FREE_SLOT_WAIT_SECONDS: Final = 3.0
 """Time that a primary or replica waits for a slot while all hosts are full."""
 _EVICTION_POLL_SECONDS: Final = 0.1
 """Interval at which full hosts are asked for idle guests to evict, while a primary or replica waits for a slot."""
-_LAST_NODE_CACHE_SIZE: Final = 65_536
+_GUEST_LAST_NODE_CACHE_SIZE: Final = 65_536
 """Number of closed hosted actors whose last node is remembered. Others may have to restore from cold storage."""
 
 
@@ -73,10 +73,10 @@ class HostPool:
         self._supervisors: dict[str, HostSupervisor] = {}
         self._capacity_changed_event = asyncio.Event()
         self._report_refreshed_at_by_host: dict[str, float] = {}
-        self._last_node_by_guest: SqlCache[str] = SqlCache(_LAST_NODE_CACHE_SIZE)
+        self._last_node_by_guest: SqlCache[str] = SqlCache(_GUEST_LAST_NODE_CACHE_SIZE)
 
     @property
-    def names(self) -> list[str]:
+    def host_names(self) -> list[str]:
         """The names of the hosts that should run."""
         return sorted(self._supervisors)
 
@@ -144,7 +144,7 @@ class HostPool:
         nodes = (
             ()
             if self._settings.virtual
-            else await self._supervisor_dependencies.node_surveyor.nodes_for_actors(cached=True)
+            else await self._supervisor_dependencies.node_surveyor.nodes_eligible_for_actors(cached=True)
         )
         return [one for one in nodes if one.region == region]
 
@@ -154,7 +154,7 @@ class HostPool:
         return choose_node_for_host(staying, ids, self._settings.config.hosts_per_node, head)
 
     def _host_loads(self, region: str) -> list[HostLoad]:
-        return [one.load for one in self._supervisors.values() if one.region == region]
+        return [one.placement_load for one in self._supervisors.values() if one.region == region]
 
     def _start_host(self, region: str, nodes: list[Node]) -> None:
         node = self._choose_node_for_new_host(region, nodes)

@@ -28,7 +28,7 @@ from raylite.policies.system import database_of_actor, primary_name
 
 PRIMARY_DRAIN_SECONDS: Final = 2.0
 """Time that a move waits for a primary's queries and transactions. New queries wait meanwhile."""
-_DRAIN_RETRY_SECONDS: Final = 1.0
+_PRIMARY_DRAIN_RETRY_SECONDS: Final = 1.0
 """Pause between two attempts to drain a primary. It is longer than a client's longest pause between retries."""
 _HOST_EVACUATION_TIMEOUT_SECONDS: Final = 30.0
 """Time allowed for moving hosted actors out of a host that is being replaced. Those left restart with the host."""
@@ -45,19 +45,26 @@ class DatabaseMover:
         hosts: HostPool,
         cluster: Cluster,
     ) -> None:
-        self._databases, self._reconciler, self._hosts, self._cluster = databases, reconciler, hosts, cluster
+        self._databases, self._reconciler, self._host_pool, self._cluster = (
+            databases,
+            reconciler,
+            hosts,
+            cluster,
+        )
 
     async def promote_to_dedicated(self, name: str) -> bool:
         """Move a hosted database to dedicated actors. Return False if it is not hosted or cannot be drained."""
         actor = primary_name(name)
         async with self._databases.lock_name(name):
             entry = self._databases.find_active(name)
-            if entry is None or not entry.primary_host or self._hosts[entry.primary_host].is_draining:
+            if entry is None or not entry.primary_host or self._host_pool[entry.primary_host].is_draining:
                 return False
             try:
                 await self._reconciler.reconcile(name, replicas=False)  # an earlier standby must be gone
                 with self._databases.awake_databases.reserve_slot(actor, ""):
-                    await self._reconciler.start_standby_primary(entry, self._hosts[entry.primary_host].node)
+                    await self._reconciler.start_standby_primary(
+                        entry, self._host_pool[entry.primary_host].node
+                    )
                     await self._cluster.actor_proxy(
                         Primary, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
                     ).status()
@@ -77,7 +84,7 @@ class DatabaseMover:
             if entry is None or entry.primary_host:
                 return False
             node = (await self._cluster.actor_process_state(actor)).node
-            async with self._hosts.reserve_slot(actor, entry.region, node) as host:
+            async with self._host_pool.reserve_slot(actor, entry.region, node) as host:
                 if not await self._drain_primary(entry):
                     return False
                 await self._databases.commit_entry(entry.with_hosts({actor: host}))
@@ -101,7 +108,7 @@ class DatabaseMover:
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_HOST_EVACUATION_TIMEOUT_SECONDS):
-                if await self._hosts.has_alternative_host(host):
+                if await self._host_pool.has_alternative_host(host):
                     await asyncio.gather(*map(evacuate, self._databases.awake_databases.guests(host.name)))
         await host.replace_host()
 
@@ -138,9 +145,9 @@ class DatabaseMover:
         """Return the node of a host with a free slot for an actor that leaves `source`. Start a host if necessary."""
         async with (
             self._databases.lock_name(database_of_actor(actor)),
-            self._hosts.reserve_slot(actor, source.region) as host,
+            self._host_pool.reserve_slot(actor, source.region) as host,
         ):
-            return self._hosts[host].node
+            return self._host_pool[host].node
 
     async def evacuate_guest(
         self, actor: str, source: HostSupervisor, node: str, seconds: float = 0.0
@@ -151,7 +158,7 @@ class DatabaseMover:
             entry = self._databases.find_active(name)
             if entry is None or entry.hosts_by_actor.get(actor) != source.name:
                 return
-            async with self._hosts.reserve_slot(actor, source.region, node) as host:
+            async with self._host_pool.reserve_slot(actor, source.region, node) as host:
                 if actor == primary_name(name):
                     await self._drain_primary_with_retries(entry, seconds)
                 await self._databases.commit_entry(entry.with_hosts(entry.hosts_by_actor | {actor: host}))
@@ -172,14 +179,14 @@ class DatabaseMover:
                 if boottime() >= until:
                     is_drained = await self._drain_primary(entry, force=True)
                     break
-                await asyncio.sleep(_DRAIN_RETRY_SECONDS)
+                await asyncio.sleep(_PRIMARY_DRAIN_RETRY_SECONDS)
         if not is_drained:
             raise Unreachable(
                 primary_name(entry.name), "the move waits for a running script, import or restore"
             )
 
     async def _drain_primary(self, entry: DatabaseEntry, *, force: bool = False) -> bool:
-        seconds = PRIMARY_DRAIN_SECONDS + limits.LIVENESS_CHECK_SECONDS
+        seconds = PRIMARY_DRAIN_SECONDS + limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         primary = self._cluster.actor_proxy(
             Primary, primary_name(entry.name), host=entry.primary_host, seconds=seconds
         )

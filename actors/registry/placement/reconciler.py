@@ -38,10 +38,10 @@ _MAX_LISTED_PROBLEMS: Final = 10
 
 
 @dataclass(eq=False, slots=True)
-class ActorInstance:
+class TrackedDatabaseActor:
     """A record of a primary or replica that may be running. An empty `database_id` means that it must stop."""
 
-    actor: str
+    actor_name: str
     host: str
     database_id: str
     is_started: bool = False
@@ -50,8 +50,8 @@ class ActorInstance:
 class DatabaseActorReconciler:
     """Starts and stops primaries and replicas, dedicated or hosted, until they match the catalogue.
 
-    Invariant: every primary or replica that may be running has an `ActorInstance`, unless its host is about to receive
-    the complete list of its assignments. A stale actor therefore stops before another database takes its name.
+    Invariant: every primary or replica that may be running has an `TrackedDatabaseActor`, unless its host is about to
+    receive the complete list of its assignments. A stale actor therefore stops before another database takes its name.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class DatabaseActorReconciler:
         config: Config,
         spawn: SpawnTask,
     ) -> None:
-        self._databases, self._awake_databases, self._cluster, self._hosts = (
+        self._databases, self._awake_databases, self._cluster, self._host_pool = (
             databases,
             databases.awake_databases,
             cluster,
@@ -78,7 +78,7 @@ class DatabaseActorReconciler:
             rebuilding,
         )
         self._route_publisher, self._config, self._spawn = route_publisher, config, spawn
-        self._actor_instances_by_database: dict[str, list[ActorInstance]] = {}
+        self._tracked_actors_by_database: dict[str, list[TrackedDatabaseActor]] = {}
         self._needs_reconcile_by_database: dict[str, bool] = {}
         self._failure_by_database: dict[str, str] = {}
         self._reconcile_semaphore = asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS)
@@ -99,10 +99,10 @@ class DatabaseActorReconciler:
     async def adopt_running_actors(self) -> None:
         """Record and reconcile the actors left by an earlier registry, which may have died at any step."""
         running = dict.fromkeys(await self._cluster.dedicated_actor_names())
-        await self._hosts.adopt_existing_hosts()  # each host gets a complete list
+        await self._host_pool.adopt_existing_hosts()  # each host gets a complete list
         for name, entry in self._awake_databases.entries_by_name.items():
-            self._actor_instances_by_database[name] = [
-                ActorInstance(actor, host, entry.database_id, bool(host) or actor in running)
+            self._tracked_actors_by_database[name] = [
+                TrackedDatabaseActor(actor, host, entry.database_id, bool(host) or actor in running)
                 for actor, host in entry.hosts_of_expected_actors.items()
             ]
             if not entry.primary_host or _regions_missing_static_replica(entry):
@@ -111,7 +111,7 @@ class DatabaseActorReconciler:
             self.mark_actors_possibly_running(database_of_actor(actor), (actor,))
             self.schedule_reconcile(database_of_actor(actor))
 
-    def primary_instance(self, name: str) -> ActorInstance | None:
+    def tracked_primary(self, name: str) -> TrackedDatabaseActor | None:
         """Return the reconciler's record of a database's primary, or None.
 
         Each move or restart creates a new object.
@@ -119,26 +119,29 @@ class DatabaseActorReconciler:
         return next(
             (
                 instance
-                for instance in self._actor_instances_by_database.get(name, ())
-                if instance.actor == primary_name(name)
+                for instance in self._tracked_actors_by_database.get(name, ())
+                if instance.actor_name == primary_name(name)
             ),
             None,
         )
 
     def has_started_dedicated_actor(self, actor: str) -> bool:
         """Return whether a dedicated actor of this name was started, and should still run."""
-        instances = self._actor_instances_by_database.get(database_of_actor(actor), ())
+        instances = self._tracked_actors_by_database.get(database_of_actor(actor), ())
         return any(
-            instance.actor == actor and instance.is_started and instance.database_id and not instance.host
+            instance.actor_name == actor
+            and instance.is_started
+            and instance.database_id
+            and not instance.host
             for instance in instances
         )
 
-    def has_host_received_full_assignments(self, entry: DatabaseEntry) -> bool:
+    def has_host_received_full_guest_list(self, entry: DatabaseEntry) -> bool:
         """Return whether a database's host has applied a complete list of assignments from this registry.
 
         Until then, that list may still restart the hosted primary. The result is True for a dedicated database.
         """
-        return not entry.primary_host or self._hosts[entry.primary_host].has_received_full_assignments
+        return not entry.primary_host or self._host_pool[entry.primary_host].has_received_full_guest_list
 
     def schedule_reconcile(self, name: str) -> None:
         """Reconcile a database in the background, and retry until that succeeds."""
@@ -164,13 +167,13 @@ class DatabaseActorReconciler:
 
     def mark_actors_possibly_running(self, name: str, actors: Iterable[str]) -> None:
         """Record dedicated actors that may be running. The next `reconcile` stops those that should not."""
-        instances = self._actor_instances_by_database.setdefault(name, [])
-        known = {instance.actor for instance in instances if not instance.host}
-        instances += [ActorInstance(actor, "", "") for actor in actors if actor not in known]
+        instances = self._tracked_actors_by_database.setdefault(name, [])
+        known = {instance.actor_name for instance in instances if not instance.host}
+        instances += [TrackedDatabaseActor(actor, "", "") for actor in actors if actor not in known]
 
     def restart_database_actors(self, name: str) -> None:
         """Restart a database's primary and replicas in the background, if the catalogue still has them."""
-        for instance in self._actor_instances_by_database.get(name, ()):
+        for instance in self._tracked_actors_by_database.get(name, ()):
             instance.database_id = ""
         self.schedule_reconcile(name)
 
@@ -179,8 +182,8 @@ class DatabaseActorReconciler:
 
         The next `reconcile` keeps or stops the new primary.
         """
-        instance = ActorInstance(primary_name(entry.name), "", entry.database_id)
-        self._actor_instances_by_database.setdefault(entry.name, []).append(instance)
+        instance = TrackedDatabaseActor(primary_name(entry.name), "", entry.database_id)
+        self._tracked_actors_by_database.setdefault(entry.name, []).append(instance)
         await self._cluster.start_primary(
             primary_config(entry, 2 * limits.ACTOR_START_TIMEOUT_SECONDS), node=node
         )
@@ -190,7 +193,7 @@ class DatabaseActorReconciler:
         """Stop a dedicated primary or replica, and start it off the node `avoid`. A primary prefers `node`."""
         try:
             if actor == primary_name(entry.name):
-                await self._stop_actor(ActorInstance(actor, "", ""), gracefully=True)
+                await self._stop_actor(TrackedDatabaseActor(actor, "", ""), gracefully=True)
                 await self._cluster.start_primary(primary_config(entry), avoid, strictly=True, node=node)
             else:
                 await self._cluster.kill_actor(actor)
@@ -202,7 +205,7 @@ class DatabaseActorReconciler:
     async def ensure_log_bootstrapped(self, entry: DatabaseEntry) -> DatabaseEntry:
         """Give a database followers and a log, unless it has them. Return its current entry."""
         if entry.members is None:
-            await self._database_rebuilder.write_log_base(entry)
+            await self._database_rebuilder.archive_recovered_log_start(entry)
             entry = await self._databases.commit_entry(
                 entry, await self._log_bootstrapper.choose_and_join_followers(entry)
             )
@@ -223,7 +226,7 @@ class DatabaseActorReconciler:
         )  # after the commit, a later registry would take them for wanted
         entry = await self.ensure_log_bootstrapped(entry)
         nodes, regions = (
-            await self._node_surveyor.nodes_for_actors(cached=True),
+            await self._node_surveyor.nodes_eligible_for_actors(cached=True),
             await self._node_surveyor.regions(cached=True),
         )
         entry, actor = (
@@ -234,7 +237,7 @@ class DatabaseActorReconciler:
             with self._awake_databases.reserve_slot(actor, ""):
                 yield entry
         else:
-            async with self._hosts.reserve_slot(actor, entry.region) as host:
+            async with self._host_pool.reserve_slot(actor, entry.region) as host:
                 yield entry.with_hosts({actor: host})
 
     async def _should_wake_in_dedicated_actors(
@@ -283,7 +286,7 @@ class DatabaseActorReconciler:
     async def open_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
         """Place and start a replica of a hosted database."""
         actor = replica_name(entry.name, region)
-        async with self._hosts.reserve_slot(actor, region) as host:
+        async with self._host_pool.reserve_slot(actor, region) as host:
             entry = await self._databases.commit_entry(entry.with_hosts(entry.hosts_by_actor | {actor: host}))
         try:
             await self._start_actor(entry, actor)
@@ -301,15 +304,15 @@ class DatabaseActorReconciler:
     async def _start_actor(self, entry: DatabaseEntry, actor: str) -> None:
         host, instances = (
             entry.hosts_by_actor.get(actor, ""),
-            self._actor_instances_by_database.setdefault(entry.name, []),
+            self._tracked_actors_by_database.setdefault(entry.name, []),
         )
-        instance = next((one for one in instances if (one.actor, one.host) == (actor, host)), None)
+        instance = next((one for one in instances if (one.actor_name, one.host) == (actor, host)), None)
         if instance is None:
-            instances.append(instance := ActorInstance(actor, host, entry.database_id))
+            instances.append(instance := TrackedDatabaseActor(actor, host, entry.database_id))
         if instance.is_started:
             return
         if host:
-            await self._hosts[host].send_assignments(start=(guest_config(entry, actor),))
+            await self._host_pool[host].send_assignments(start=(guest_config(entry, actor),))
         elif not await self._start_dedicated_actor(entry, actor):
             return
         instance.is_started = True
@@ -321,7 +324,7 @@ class DatabaseActorReconciler:
         """
         max_starts = sum(
             max(CONCURRENT_STARTS_PER_NODE, node.cpus)
-            for node in await self._node_surveyor.nodes_for_actors(cached=True)
+            for node in await self._node_surveyor.nodes_eligible_for_actors(cached=True)
         )
         if not self._start_queue.try_acquire_start_slot(actor, max_starts):
             return False
@@ -339,7 +342,7 @@ class DatabaseActorReconciler:
     async def _stop_unwanted_actors(self, name: str, only: str = "") -> None:
         entry, instances = (
             self._awake_databases.entries_by_name.get(name),
-            self._actor_instances_by_database.get(name, []),
+            self._tracked_actors_by_database.get(name, []),
         )
         wanted = (
             {(actor, host, entry.database_id) for actor, host in entry.hosts_of_expected_actors.items()}
@@ -348,8 +351,8 @@ class DatabaseActorReconciler:
         )
         for instance in [*instances]:
             if (
-                only in ("", instance.actor)
-                and (instance.actor, instance.host, instance.database_id) not in wanted
+                only in ("", instance.actor_name)
+                and (instance.actor_name, instance.host, instance.database_id) not in wanted
             ):
                 has_successor = (
                     entry is not None
@@ -358,24 +361,24 @@ class DatabaseActorReconciler:
                 )
                 instance.database_id = ""
                 await self._stop_actor(
-                    instance, gracefully=has_successor and instance.actor == primary_name(name)
+                    instance, gracefully=has_successor and instance.actor_name == primary_name(name)
                 )
                 instances.remove(instance)
         if not instances:
-            self._actor_instances_by_database.pop(name, None)
+            self._tracked_actors_by_database.pop(name, None)
 
-    async def _stop_actor(self, instance: ActorInstance, *, gracefully: bool) -> None:
+    async def _stop_actor(self, instance: TrackedDatabaseActor, *, gracefully: bool) -> None:
         if instance.host:
-            await self._hosts[instance.host].send_assignments(stop=(instance.actor,))
-            self._hosts.on_guest_closed(instance.actor, instance.host)
+            await self._host_pool[instance.host].send_assignments(stop=(instance.actor_name,))
+            self._host_pool.on_guest_closed(instance.actor_name, instance.host)
             return
-        self._start_queue.remove(instance.actor)
+        self._start_queue.remove(instance.actor_name)
         if gracefully:  # it releases its lease, so that its successor need not wait
             with contextlib.suppress(Error):
                 await self._cluster.actor_proxy(
-                    Primary, instance.actor, seconds=limits.LIVENESS_CHECK_SECONDS
+                    Primary, instance.actor_name, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
                 ).stop()
-        await self._cluster.kill_actor(instance.actor)
+        await self._cluster.kill_actor(instance.actor_name)
 
 
 def with_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:

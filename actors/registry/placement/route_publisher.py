@@ -17,7 +17,7 @@ from raylite.policies.catalogue import DatabaseState, RoutingTable
 from raylite.policies.errors import Error
 from raylite.policies.system import ROUTING_ACTOR_NAME
 
-_COALESCE_SECONDS: Final = 0.1
+_ROUTE_UPDATE_COALESCE_SECONDS: Final = 0.1
 """Pause after each update of the routing actor, so that route changes are sent in batches."""
 
 
@@ -31,7 +31,7 @@ class RoutePublisher:
         versions: MessageVersionCounter,
         detector: FailureDetector,
     ) -> None:
-        self._awake_databases, self._cluster, self._message_versions, self._failure_detector = (
+        self._awake_databases, self._cluster, self._message_version_counter, self._failure_detector = (
             awake,
             cluster,
             versions,
@@ -39,7 +39,7 @@ class RoutePublisher:
         )
         self._delivered_table_version = 0
         self._changed_database_names: dict[str, None] = {}
-        self._wakeup, self._publish_lock = asyncio.Event(), asyncio.Lock()
+        self._routes_changed_event, self._publish_lock = asyncio.Event(), asyncio.Lock()
 
     def mark_changed(self, name: str) -> None:
         """Mark a database's route as changed, so that it is sent to the routing actor soon."""
@@ -47,16 +47,18 @@ class RoutePublisher:
             self._delivered_table_version or self._publish_lock.locked()
         ):  # otherwise the next message has every route
             self._changed_database_names[name] = None
-        self._wakeup.set()
+        self._routes_changed_event.set()
 
     async def run(self) -> None:
         """Send changed routes to the routing actor, until cancelled."""
         while True:
-            await self._wakeup.wait()
-            self._wakeup.clear()
+            await self._routes_changed_event.wait()
+            self._routes_changed_event.clear()
             await self.flush()
             await asyncio.sleep(
-                _COALESCE_SECONDS if self._delivered_table_version else limits.RETRY_DELAY_SECONDS
+                _ROUTE_UPDATE_COALESCE_SECONDS
+                if self._delivered_table_version
+                else limits.RETRY_DELAY_SECONDS
             )
 
     async def flush(self) -> None:
@@ -85,7 +87,10 @@ class RoutePublisher:
             }
             gone = tuple(name for name in changed if name not in routes) if since else ()
             table = RoutingTable(
-                self._message_versions.next_version(), routes, base_version=since, removed_databases=gone
+                self._message_version_counter.next_version(),
+                routes,
+                base_version=since,
+                removed_databases=gone,
             )
             self._changed_database_names, self._delivered_table_version = {}, 0
             await self._cluster.publish_routing_table(table)

@@ -32,7 +32,7 @@ class ActorStartQueue:
     """
 
     def __init__(self, cluster: Cluster, retry: Callable[[str], None], spawn: SpawnTask) -> None:
-        self._cluster, self._on_database_may_start, self._spawn = cluster, retry, spawn
+        self._cluster, self._on_start_slot_available, self._spawn = cluster, retry, spawn
         self._max_concurrent_starts = 1
         self._waiting_actors: dict[str, None] = {}
         self._starting_actors: dict[str, object] = {}
@@ -68,7 +68,7 @@ class ActorStartQueue:
         self._waiting_actors.pop(actor, None)
         self._starting_actors.pop(actor, None)
         for one in self._actors_allowed_to_start():
-            self._on_database_may_start(database_of_actor(one))
+            self._on_start_slot_available(database_of_actor(one))
 
     def _actors_allowed_to_start(self) -> list[str]:
         """Return the waiting actors that may start now without exceeding the limit on concurrent starts."""

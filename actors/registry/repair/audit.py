@@ -18,19 +18,19 @@ from raylite.policies.quorum import Members
 DATABASES_PER_AUDIT_PAGE: Final = 1000
 """Number of databases that one audit step checks. A step blocks the registry's event loop for a few milliseconds."""
 _PAGES_PER_AUDIT_INTERVAL: Final = 60
-"""Number of pages of databases that the audit checks within `limits.AUDIT_INTERVAL_SECONDS`.
+"""Number of pages of databases that the audit checks within `limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS`.
 
 That interval is also the pause between two passes over all databases.
 """
 
-SendCheckLogs = Callable[[str, m.CheckLogs], Awaitable[object]]
+SendCheckLogsRequest = Callable[[str, m.CheckLogs], Awaitable[object]]
 """Sends a `CheckLogs` request to the named follower and returns the response, or raises an `Error`."""
 RepairDatabase = Callable[[DatabaseEntry, str], Awaitable[object]]
 """Wakes a database, so that its primary restores a follower's log or replaces the named follower."""
 
 
 async def find_missing_logs(
-    ask: SendCheckLogs, entries: Sequence[DatabaseEntry]
+    ask: SendCheckLogsRequest, entries: Sequence[DatabaseEntry]
 ) -> Mapping[str, set[str] | None]:
     """Return, for each follower of these databases, the ids of the databases whose logs it should hold but lacks.
 
@@ -43,7 +43,7 @@ async def find_missing_logs(
 
     async def check(follower: str, holdings: list[tuple[str, str]]) -> set[str] | None:
         found, left = set[str](), iter(holdings)
-        while part := tuple(islice(left, limits.DATABASES_PER_AUDIT_REQUEST)):
+        while part := tuple(islice(left, limits.HIBERNATED_LOGS_PER_AUDIT_REQUEST)):
             try:
                 answer = await ask(follower, m.CheckLogs("", part))
             except Error:
@@ -78,14 +78,14 @@ class FollowerLogAudit:
     Attributes:
         uncompacted_database_ids: The ids of databases of which a follower still has entries that the others have
             compacted.
-        first_scan_done: Set once `log_holder_sets` covers every database.
+        first_scan_done: Set once `follower_sets_holding_logs` covers every database.
     """
 
     def __init__(
         self,
         page: Callable[[str, int], Awaitable[Sequence[DatabaseEntry]]],
         present: Callable[[], Awaitable[set[str]]],
-        ask: SendCheckLogs,
+        ask: SendCheckLogsRequest,
         repair: RepairDatabase,
         max_repairs: Callable[[], Awaitable[int]],
         clock: Callable[[], float] = boottime,
@@ -93,38 +93,38 @@ class FollowerLogAudit:
         (
             self._fetch_catalogue_page,
             self._get_followers_on_live_nodes,
-            self._send_check_logs,
+            self._send_check_logs_request,
             self._repair_database,
         ) = page, present, ask, repair
         self._get_max_concurrent_repairs, self._clock = max_repairs, clock
         self._page_cursor = ""
         self._silent_since_by_follower: dict[str, float] = {}
-        self._repair_tried_at: dict[str, float] = {}
-        self._log_holder_sets_this_pass: set[frozenset[str]] = set()
-        self._log_holder_sets_last_pass: set[frozenset[str]] = set()
+        self._last_repair_time_by_database: dict[str, float] = {}
+        self._follower_sets_seen_this_pass: set[frozenset[str]] = set()
+        self._follower_sets_seen_last_pass: set[frozenset[str]] = set()
         self.uncompacted_database_ids: set[str] = set()
         self.first_scan_done = asyncio.Event()
 
     @property
-    def log_holder_sets(self) -> set[frozenset[str]]:
+    def follower_sets_holding_logs(self) -> set[frozenset[str]]:
         """The distinct sets of followers that hold a database's log, as of each database's last check.
 
         An unresponsive member is assumed to hold the log.
         """
-        return self._log_holder_sets_last_pass | self._log_holder_sets_this_pass
+        return self._follower_sets_seen_last_pass | self._follower_sets_seen_this_pass
 
-    def add_log_holder_set(self, members: Members | None) -> None:
+    def record_database_follower_set(self, members: Members | None) -> None:
         """Record which followers hold a database's log, because the audit may not have reached that database yet."""
         if members is not None:
-            self._log_holder_sets_this_pass.add(frozenset(followers_of(members)))
+            self._follower_sets_seen_this_pass.add(frozenset(followers_of(members)))
 
     def forget_followers(self, followers: Collection[str]) -> None:
         """Discard the audit results that name any of these followers, which are no longer members of any database."""
-        self._log_holder_sets_last_pass = {
-            one for one in self._log_holder_sets_last_pass if one.isdisjoint(followers)
+        self._follower_sets_seen_last_pass = {
+            one for one in self._follower_sets_seen_last_pass if one.isdisjoint(followers)
         }
-        self._log_holder_sets_this_pass = {
-            one for one in self._log_holder_sets_this_pass if one.isdisjoint(followers)
+        self._follower_sets_seen_this_pass = {
+            one for one in self._follower_sets_seen_this_pass if one.isdisjoint(followers)
         }
 
     async def run(self) -> None:
@@ -132,7 +132,8 @@ class FollowerLogAudit:
         await self.scan_all_databases()
         while True:
             await asyncio.sleep(
-                limits.AUDIT_INTERVAL_SECONDS / (_PAGES_PER_AUDIT_INTERVAL if self._page_cursor else 1)
+                limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS
+                / (_PAGES_PER_AUDIT_INTERVAL if self._page_cursor else 1)
             )
             with contextlib.suppress(Error):
                 while not await self.audit_next_page():
@@ -144,7 +145,7 @@ class FollowerLogAudit:
 
         async def ask(follower: str, message: m.CheckLogs) -> object:
             # a silent follower causes only one timeout
-            return None if follower in silent else await self._send_check_logs(follower, message)
+            return None if follower in silent else await self._send_check_logs_request(follower, message)
 
         while not self.first_scan_done.is_set():
             try:
@@ -166,7 +167,7 @@ class FollowerLogAudit:
         for entry in entries:
             if members := followers_of(entry.members):
                 held = (one for one in members if entry.database_id not in (found[one] or ()))
-                self._log_holder_sets_this_pass.add(frozenset(held))
+                self._follower_sets_seen_this_pass.add(frozenset(held))
 
     async def audit_next_page(self) -> bool:
         """Check the logs of the next page of databases, and repair first the databases that have lost the most logs.
@@ -174,7 +175,7 @@ class FollowerLogAudit:
         Return False if time ran out before all repairs had started.
         """
         entries = await self._fetch_catalogue_page(self._page_cursor, DATABASES_PER_AUDIT_PAGE)
-        found, now = await find_missing_logs(self._send_check_logs, entries), self._clock()
+        found, now = await find_missing_logs(self._send_check_logs_request, entries), self._clock()
         self._record_log_holders(entries, found)
         responding = {one for one, lost in found.items() if lost is not None}
         silent = dict.fromkeys(found, now) | self._silent_since_by_follower
@@ -189,7 +190,7 @@ class FollowerLogAudit:
         present = await self._get_followers_on_live_nodes() if gone else set[str]()
         slots, until = (
             asyncio.Semaphore(await self._get_max_concurrent_repairs()),
-            now + limits.AUDIT_INTERVAL_SECONDS,
+            now + limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS,
         )
 
         to_repair: list[tuple[DatabaseEntry, list[str]]] = []
@@ -207,21 +208,22 @@ class FollowerLogAudit:
                 if self._clock() >= until:
                     return False
                 self.uncompacted_database_ids.discard(entry.database_id)
-                self._repair_tried_at[entry.database_id] = self._clock()
+                self._last_repair_time_by_database[entry.database_id] = self._clock()
                 with contextlib.suppress(Error):  # the next pass tries again
                     await self._repair_database(entry, next((one for one in lost if one in gone), ""))
                 return True
 
-        self._repair_tried_at = {
-            one.database_id: self._repair_tried_at.get(one.database_id, 0.0) for one, _ in to_repair
+        self._last_repair_time_by_database = {
+            one.database_id: self._last_repair_time_by_database.get(one.database_id, 0.0)
+            for one, _ in to_repair
         }
-        to_repair.sort(key=lambda one: (-len(one[1]), self._repair_tried_at[one[0].database_id]))
+        to_repair.sort(key=lambda one: (-len(one[1]), self._last_repair_time_by_database[one[0].database_id]))
         if not all(await asyncio.gather(*(repair(*one) for one in to_repair))):
             return False
         self._page_cursor = entries[-1].name if len(entries) == DATABASES_PER_AUDIT_PAGE else ""
         if not self._page_cursor:
-            self._log_holder_sets_last_pass, self._log_holder_sets_this_pass = (
-                self._log_holder_sets_this_pass,
+            self._follower_sets_seen_last_pass, self._follower_sets_seen_this_pass = (
+                self._follower_sets_seen_this_pass,
                 set(),
             )
         return True

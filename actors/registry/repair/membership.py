@@ -52,7 +52,7 @@ class MembershipRepair:
             return bool(recorded) and follower not in recorded
         actor = primary_name(entry.name)
         primary = self._cluster.actor_proxy(
-            Primary, actor, host=entry.primary_host, seconds=limits.LIVENESS_CHECK_SECONDS
+            Primary, actor, host=entry.primary_host, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         )
         members = await primary.current_members() if entry.primary_host else (await primary.status()).members
         return bool(members) and follower not in members

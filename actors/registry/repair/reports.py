@@ -52,7 +52,7 @@ class FailureReportHandler:
                 await self._reconciler.reconcile(current.name)
         return False
 
-    async def on_primaries_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
+    async def on_primaries_unresponsive(self, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
         awake = {one: self._databases.awake_databases.find_by_id(one) for one in database_ids}
         others = [one for one, entry in awake.items() if entry is None]
@@ -68,12 +68,12 @@ class FailureReportHandler:
             *(
                 check(one)
                 for one in awake.values()
-                if one and one.name in self._databases.awake_databases.dedicated_names
+                if one and one.name in self._databases.awake_databases.dedicated_database_names
             )
         )
         return tuple(one for one in others if one not in existing)
 
-    async def on_replica_lost(self, replica: str) -> bool:
+    async def on_replica_unresponsive(self, replica: str) -> bool:
         """Handle a report of a silent replica. Return whether the replica was replaced."""
         entry = await self._databases.get(database_of_actor(replica))
         is_started = self._reconciler.has_started_dedicated_actor(replica)

@@ -30,9 +30,9 @@ MAX_UNRESPONSIVE_CPU_SECONDS: Final = 5.0
 
 Unlike elapsed time, CPU time does not depend on the machine's load.
 """
-_CHECK_PAUSE_SECONDS: Final = 0.5
+_LIVENESS_CHECK_PAUSE_SECONDS: Final = 0.5
 """Pause before the first check of an unresponsive actor. Later pauses grow, because checks add to the load."""
-_MAX_CHECK_PAUSE_SECONDS: Final = 5.0
+_MAX_LIVENESS_CHECK_PAUSE_SECONDS: Final = 5.0
 _PROBE_TIMEOUT_SECONDS: Final = 2 * LOOP_STALL_SECONDS
 """Time that the followers on an unresponsive actor's node have to report the progress of that actor's process."""
 _OTHER_NODE_PROBE_TIMEOUT_SECONDS: Final = 1.0
@@ -41,8 +41,8 @@ _OTHER_NODE_PROBE_TIMEOUT_SECONDS: Final = 1.0
 A response shows that the probing process is neither slow nor cut off from the network.
 """
 _MAX_OTHER_NODES_PROBED: Final = 5
-_MAX_BACKOFF_FACTOR: Final = 8
-_BACKOFF_RESET_SECONDS: Final = 1800.0
+_MAX_FAILURE_TIMEOUT_MULTIPLIER: Final = 8
+_REPLACEMENT_BACKOFF_RESET_SECONDS: Final = 1800.0
 """Time without a replacement after which an actor's earlier replacements are forgotten."""
 
 
@@ -95,20 +95,20 @@ class FailureDetector:
         finally:
             await _cancel_tasks((recovery, failure))
 
-    def backoff_factor(self, actor: str) -> int:
+    def failure_timeout_multiplier(self, actor: str) -> int:
         """Return the multiplier of the timeouts after which an actor counts as failed. Recent replacements raise it."""
         factor, replaced_at = self._last_replacement_by_actor.get(actor, (1, 0.0))
-        return factor if boottime() - replaced_at < _BACKOFF_RESET_SECONDS else 1
+        return factor if boottime() - replaced_at < _REPLACEMENT_BACKOFF_RESET_SECONDS else 1
 
     def record_replacement(self, actor: str) -> None:
         """Record that an actor was replaced, and double its failure timeouts, because it may only have been slow."""
         self._last_replacement_by_actor = {
             name: one
             for name, one in self._last_replacement_by_actor.items()
-            if self.backoff_factor(name) > 1
+            if self.failure_timeout_multiplier(name) > 1
         }
         self._last_replacement_by_actor[actor] = (
-            min(2 * self.backoff_factor(actor), _MAX_BACKOFF_FACTOR),
+            min(2 * self.failure_timeout_multiplier(actor), _MAX_FAILURE_TIMEOUT_MULTIPLIER),
             boottime(),
         )
 
@@ -116,9 +116,15 @@ class FailureDetector:
         watched, since, silent_at_cpu = None, boottime(), math.inf
         while True:
             await asyncio.sleep(
-                min(_CHECK_PAUSE_SECONDS + (boottime() - since) / 4, _MAX_CHECK_PAUSE_SECONDS)
+                min(
+                    _LIVENESS_CHECK_PAUSE_SECONDS + (boottime() - since) / 4,
+                    _MAX_LIVENESS_CHECK_PAUSE_SECONDS,
+                )
             )
-            process, backoff = await self._cluster.actor_process_state(actor), self.backoff_factor(actor)
+            process, backoff = (
+                await self._cluster.actor_process_state(actor),
+                self.failure_timeout_multiplier(actor),
+            )
             if process == ActorProcessState():
                 return ActorFailure(RestartCause.CRASH, process)
             if process != watched:  # it has started, or has been restarted
@@ -156,15 +162,15 @@ class FailureDetector:
             if process.is_starting:
                 await follower.up()
                 return EventLoopHealth(is_stalled=False)
-            return await follower.observe(process.pid)
+            return await follower.check_event_loop_health(process.pid)
 
         async def witness(name: str) -> bool:
             await self._cluster.actor_proxy(Follower, name, seconds=_OTHER_NODE_PROBE_TIMEOUT_SECONDS).up()
             return True
 
         progress, has_witness = await asyncio.gather(
-            _first_response(map(observe, local)),
-            _first_response(map(witness, others[:_MAX_OTHER_NODES_PROBED])),
+            _first_successful_result(map(observe, local)),
+            _first_successful_result(map(witness, others[:_MAX_OTHER_NODES_PROBED])),
         )
         return progress, progress is None and has_witness is not None
 
@@ -175,10 +181,10 @@ async def _poll_until_true(check: Callable[[], Awaitable[object]], responded: as
             if await check():
                 return
             responded.set()
-        await asyncio.sleep(_CHECK_PAUSE_SECONDS)
+        await asyncio.sleep(_LIVENESS_CHECK_PAUSE_SECONDS)
 
 
-async def _first_response(calls: Iterable[Coroutine[object, object, T]]) -> T | None:
+async def _first_successful_result(calls: Iterable[Coroutine[object, object, T]]) -> T | None:
     """Return the result of the first call that succeeds, or None if all raise an `Error`."""
     tasks = [asyncio.create_task(call) for call in calls]
     try:

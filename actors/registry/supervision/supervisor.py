@@ -150,7 +150,9 @@ class ActorSupervisor:
         if state == _STATE_OVER or (state == _STATE_OPEN and len(await self._cluster.nodes()) > 1):
             # If a primary that responds gets no lease, it has stopped serving or its node cannot reach the followers.
             failure = ActorFailure(RestartCause.HUNG, await self._cluster.actor_process_state(actor))
-            await asyncio.sleep(self._lease_seconds * self._failure_detector.backoff_factor(actor))
+            await asyncio.sleep(
+                self._lease_seconds * self._failure_detector.failure_timeout_multiplier(actor)
+            )
         return failure if failure and await has_no_lease() else None
 
 

@@ -87,5 +87,5 @@ def joined(data_dir: Path | None) -> Generator[CliSession]:
     from raylite.router.cli.commands.suggestions import suggest_name_on_error
     from raylite.router.cli.session import CliSession
 
-    with CliSession.joined(data_dir) as session, suggest_name_on_error():
+    with CliSession.join_system(data_dir) as session, suggest_name_on_error():
         yield session

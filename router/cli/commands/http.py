@@ -22,7 +22,7 @@ from raylite.router.cli.printing.progress import step_spinner
 from raylite.router.client.moments import format_time_us
 
 if TYPE_CHECKING:
-    from raylite.actors.cluster.gateways import Listen
+    from raylite.actors.cluster.gateways import GatewayOptions
 
 _PEM_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True)
 
@@ -105,13 +105,13 @@ def serve(
     The command starts a gateway (an actor that serves the API) on this node and prints its URL. The gateway keeps
     running in the background after the command exits. Requests need a token from `raylite token create`.
     """
-    from raylite.actors.cluster.gateways import Listen
+    from raylite.actors.cluster.gateways import GatewayOptions
     from raylite.router.execution.background import background
     from raylite.router.gateway import gateway
 
     if bool(certificate) != bool(private_key):
         raise click.UsageError("--tls-cert and --tls-key must be used together.")
-    listen = Listen(host, port, region, certificate or "", private_key or "", insecure, rate)
+    listen = GatewayOptions(host, port, region, certificate or "", private_key or "", insecure, rate)
     with joined(data_dir):
         if stop:
             ended = background.run(gateway.stop_gateways(port, every_node=every_node))
@@ -120,7 +120,7 @@ def serve(
         output.print_names("serving", start_gateways(listen, every_node=every_node), as_json=as_json)
 
 
-def start_gateways(listen: Listen, *, every_node: bool = False) -> list[str]:
+def start_gateways(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
     """Start the HTTP gateways and return their URLs. This process must have joined the system."""
     from raylite.router.execution.background import background
     from raylite.router.gateway import gateway

@@ -111,7 +111,7 @@ def up(
     If raylite is already running, the command does not change raylite's settings, and fails if an option asks for a
     different value. --http still starts the HTTP API.
     """
-    from raylite.actors.cluster.gateways import Listen
+    from raylite.actors.cluster.gateways import GatewayOptions
     from raylite.router.cli.lifecycle import cluster
 
     overrides = parse_overrides(assignments, mode)
@@ -121,7 +121,7 @@ def up(
     )
     if port is not None:
         with joined(data_dir):
-            found["http"] = start_gateways(Listen("127.0.0.1", port, ""))[0]
+            found["http"] = start_gateways(GatewayOptions("127.0.0.1", port, ""))[0]
     if not as_json and not found["started"]:
         found["started"] = "no (raylite is already running and keeps its settings)"
     output.print_fields(found, as_json=as_json)

@@ -87,11 +87,11 @@ def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
 
     With a pattern, the command wakes every matching database. The exit status is 1 if a database could not be read.
     """
-    from raylite.router.admin.matching import is_pattern
+    from raylite.router.admin.matching import is_glob_pattern
     from raylite.router.cli.migrations import report
 
     with joined(data_dir) as session:
-        if is_pattern(name):
+        if is_glob_pattern(name):
             report.run_rollout_and_report(name, folder, parallel, apply=False, as_json=as_json)
             return
         names = [path.name for path in session.pending_migrations(name, folder)]
@@ -120,11 +120,11 @@ def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
     The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file in a subfolder
     is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql exists.
     """
-    from raylite.router.admin.matching import is_pattern
+    from raylite.router.admin.matching import is_glob_pattern
     from raylite.router.cli.migrations import report
 
     with joined(data_dir) as session:
-        if is_pattern(name):
+        if is_glob_pattern(name):
             report.run_rollout_and_report(name, folder, parallel, apply=True, as_json=as_json)
         else:
             output.print_names("applied", session.apply_migrations(name, folder), as_json=as_json)

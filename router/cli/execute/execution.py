@@ -22,14 +22,14 @@ from raylite.router.client import api
 from raylite.router.client.database import run_file
 from raylite.router.client.sync import Database, Statement
 from raylite.router.execution.background import background
-from raylite.router.execution.results import results_of
+from raylite.router.execution.results import results_from_response
 from raylite.router.features.files.transfer.input_files import read_sql
 from raylite.router.features.files.transfer.pipes import is_stream
 
 _READ_ONLY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
 _COMMIT_KEYWORDS: Final = frozenset({"COMMIT", "END"})
 _TRANSACTION_CONTROL_KEYWORDS: Final = _COMMIT_KEYWORDS | {"BEGIN", "ROLLBACK", "SAVEPOINT", "RELEASE"}
-_ERRORS_THAT_PREVENT_CREATION: Final = (
+_ERRORS_THAT_SKIP_DATABASE_CREATION: Final = (
     "no such table",
     "syntax error",
     "incomplete input",
@@ -85,11 +85,11 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
             return
         self._connect(statements)
         database = background.run(api.connect_async(self.name, region=self.region))
-        seconds = api.settings().config.max_query_seconds + limits.BLOCKING_CALL_GRACE_SECONDS
+        seconds = api.settings().config.max_query_seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
         with transfer_progress(f"Running SQL on {self.name}") as progress:
             work = run_file(database, path, progress=progress, timeout=self.timeout)
             asked, imported = background.run(work, seconds)
-        for result in results_of(asked.answer, asked.round_trip_ms, asked.attempts):
+        for result in results_from_response(asked.answer, asked.round_trip_ms, asked.attempts):
             self.printer.add_result(result)
         self.printer.statement_count, self.printer.changed_row_count = (
             imported.statement_count,
@@ -156,6 +156,6 @@ def _failure_in_empty_database(statements: Sequence[str]) -> str:
             connection.execute(first)
         except apsw.SQLError as error:
             # Other errors, such as an unknown function, can be due to what raylite adds to SQLite.
-            if any(text in str(error) for text in _ERRORS_THAT_PREVENT_CREATION):
+            if any(text in str(error) for text in _ERRORS_THAT_SKIP_DATABASE_CREATION):
                 return str(error)
     return ""

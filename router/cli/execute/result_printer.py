@@ -68,7 +68,7 @@ class ResultPrinter:
             target.print(f"bookmark: {bookmark}", soft_wrap=True)
 
 
-def _preserve_infinity(value: Value) -> Value | msgspec.Raw:
+def _json_value_keeping_infinity(value: Value) -> Value | msgspec.Raw:
     """Return a value for JSON encoding. An infinite number becomes raw JSON, because msgspec would write null."""
     return msgspec.Raw(json_value(value)) if isinstance(value, float) and math.isinf(value) else value
 
@@ -76,7 +76,8 @@ def _preserve_infinity(value: Value) -> Value | msgspec.Raw:
 def _result_as_json(result: Result) -> dict[str, object]:
     document: dict[str, object] = {
         "results": [
-            {name: _preserve_infinity(value) for name, value in row.items()} for row in result.results
+            {name: _json_value_keeping_infinity(value) for name, value in row.items()}
+            for row in result.results
         ],
         "success": True,
         "meta": msgspec.to_builtins(result.meta),
@@ -84,7 +85,7 @@ def _result_as_json(result: Result) -> dict[str, object]:
     if len(set(result.columns)) < len(result.columns):
         document |= {
             "columns": result.columns,
-            "rows": [[*map(_preserve_infinity, row)] for row in result.rows],
+            "rows": [[*map(_json_value_keeping_infinity, row)] for row in result.rows],
         }
         output.print_note(
             'Warning: some columns share a name, so "results" holds only the last of them. '

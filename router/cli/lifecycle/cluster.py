@@ -308,7 +308,7 @@ def _start_cluster(path: Path, regions: str, what: str, start: SystemStartFuncti
     """
     existing = os.environ.get("RAY_ADDRESS")
     names, region_locations = parse_regions(regions.split(",") if regions else DEFAULT_REGIONS)
-    with _deferred_warnings(), step_spinner(what) as step, ExitStack() as undo:
+    with _print_warnings_at_end(), step_spinner(what) as step, ExitStack() as undo:
 
         def enter() -> ClusterFile:
             _stop_leftover_processes(path)
@@ -335,7 +335,7 @@ def _start_cluster(path: Path, regions: str, what: str, start: SystemStartFuncti
 
 
 @contextmanager
-def _deferred_warnings() -> Iterator[None]:
+def _print_warnings_at_end() -> Iterator[None]:
     """Collect the Python warnings of a `with` block, and print them at its end without source locations."""
     with warnings.catch_warnings(record=True) as caught:
         try:
@@ -462,7 +462,7 @@ def remove_unused_temp_dir(temp_dir: str, seconds: float = 0.0) -> None:
     if not path.name.startswith(RAY_TEMP_DIR_PREFIX):
         return
     users = [
-        one.pid for one in processes.running_processes() if processes.command_line_mentions(one.pid, temp_dir)
+        one.pid for one in processes.running_processes() if processes.command_line_contains(one.pid, temp_dir)
     ]
     if not users or wait_for_exit(users, seconds):
         shutil.rmtree(path, ignore_errors=True)

@@ -67,7 +67,7 @@ _READ_CHECKSUMS_SQL: Final = InternalSqlText(
 
 The join leaves out a migration whose row was deleted, even if wrangler has applied the migration again.
 """
-_BOOKKEEPING_STATEMENT_COUNT: Final = 4
+_RECORD_APPLIED_STATEMENT_COUNT: Final = 4
 """The number of statements that raylite puts before a migration's SQL, to record the migration as applied."""
 _MAX_BATCHED_MIGRATION_BYTES: Final = 64 << 10
 """The size of the largest migration that is kept in memory and sent as a batch."""
@@ -133,16 +133,17 @@ async def find_pending_migrations(database: AsyncDatabase, folder: Path) -> list
     Raises `ParameterError` if the database does not show which migrations it has.
     """
     found = await asyncio.to_thread(with_checksums, list_migration_files(folder))
-    missing, warnings = await select_pending(database, found)
+    missing, warnings = await select_pending_migrations(database, found)
     warnings += [
-        changed_file_warning(name, "this database") for name in await select_changed(database, found)
+        changed_file_warning(name, "this database")
+        for name in await select_changed_migrations(database, found)
     ]
     for warning in warnings:
         click.echo(warning, err=True)
     return missing
 
 
-async def select_pending(
+async def select_pending_migrations(
     database: AsyncDatabase, found: Sequence[Migration]
 ) -> tuple[list[Migration], list[str]]:
     """Return those of the given migrations that the database lacks, and a warning for each skipped file."""
@@ -175,7 +176,7 @@ def with_checksums(found: Sequence[Migration]) -> list[Migration]:
     return [one._replace(checksum=_read_checksum(one.path)) for one in found]
 
 
-async def select_changed(database: AsyncDatabase, found: Sequence[Migration]) -> list[str]:
+async def select_changed_migrations(database: AsyncDatabase, found: Sequence[Migration]) -> list[str]:
     """Return the names of the migrations in `found` whose files differ from what the database has applied.
 
     A migration that wrangler or an earlier release applied has no checksum, and counts as unchanged.
@@ -207,7 +208,7 @@ async def apply(
     """
     with tempfile.TemporaryDirectory(prefix="raylite-migration-") as folder:
         staged = await asyncio.to_thread(_write_staged_file, migration, Path(folder, migration.path.name))
-        return await apply_staged(database, staged, progress)
+        return await apply_staged_migration(database, staged, progress)
 
 
 def stage_migration_files(found: Sequence[Migration], folder: Path) -> list[Migration]:
@@ -242,11 +243,11 @@ def _batch_statements(path: Path, name: str) -> tuple[str, ...]:
         found = tuple(
             one.sql for one in file_statements(file, name) if is_small and not is_empty_sql(one.sql)
         )
-    own = found[_BOOKKEEPING_STATEMENT_COUNT:]
+    own = found[_RECORD_APPLIED_STATEMENT_COUNT:]
     return found if all(first_word(one) in ("CREATE", "ALTER") for one in own) else ()
 
 
-async def apply_staged(
+async def apply_staged_migration(
     database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None = None
 ) -> bool:
     """Apply a migration file that already includes the SQL to record it. See `apply` for the result and errors.

@@ -60,11 +60,15 @@ async def _migrate_database(
     outcome = MigrationOutcome(entry.name)
     try:
         database = await api.open_catalogue_entry(entry)
-        missing, outcome.warnings = await with_retries(partial(migrations.select_pending, database, staged))
-        outcome.changed_files = await with_retries(partial(migrations.select_changed, database, staged))
+        missing, outcome.warnings = await with_retries(
+            partial(migrations.select_pending_migrations, database, staged)
+        )
+        outcome.changed_files = await with_retries(
+            partial(migrations.select_changed_migrations, database, staged)
+        )
         outcome.pending_migrations = [one.name for one in missing]
         for migration in missing if apply else ():
-            if await with_retries(partial(migrations.apply_staged, database, migration)):
+            if await with_retries(partial(migrations.apply_staged_migration, database, migration)):
                 outcome.applied_migrations.append(migration.name)
             outcome.pending_migrations.remove(migration.name)
     except DatabaseNotFound:

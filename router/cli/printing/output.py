@@ -54,7 +54,9 @@ def print_fields(facts: dict[str, object], *, as_json: bool) -> None:
         print_json(facts)
         return
     for name, value in facts.items():
-        console.print(f"{label_for_json_key(name)}: {escape(format_readable(value))}", soft_wrap=True)
+        console.print(
+            f"{label_for_json_key(name)}: {escape(format_value_for_display(value))}", soft_wrap=True
+        )
 
 
 def label_for_json_key(key: str) -> str:
@@ -62,7 +64,7 @@ def label_for_json_key(key: str) -> str:
     return _LABELS_BY_JSON_KEY.get(key, key.replace("_", " "))
 
 
-def format_readable(value: object) -> str:
+def format_value_for_display(value: object) -> str:
     """Format a field's value as text for a table or report, as opposed to JSON output."""
     match value:
         case None:
@@ -92,7 +94,7 @@ def table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "
     elif rows:
         render(
             [label_for_json_key(key) for key in rows[0]],
-            ([*map(format_readable, row.values())] for row in rows),
+            ([*map(format_value_for_display, row.values())] for row in rows),
             console.file,
         )
     else:

@@ -86,7 +86,7 @@ def transfer_progress(title: str) -> Generator[Callable[[Step], None]]:
 
 
 @contextmanager
-def reserve_stdout() -> Generator[None]:
+def reserve_stdout_for_results() -> Generator[None]:
     """Reserve standard output for `console`, and redirect all other output of this process to standard error."""
     console.file = sys.stdout
     try:

@@ -114,7 +114,7 @@ def display_value(value: Value) -> str:
 
 def _render_table(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     names = [escape(name) for name in layout.columns]
-    sample = _take_width_sample(rows)
+    sample = _sample_rows_for_widths(rows)
     texts = [layout.format_cells(row) for row in sample]
     measured = [names, *texts] if layout.shows_headers or not texts else texts
     widths = [max(1, *map(_display_width, column)) for column in zip(*measured, strict=True)]
@@ -133,7 +133,7 @@ def _render_table(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
         yield from _render_table_row(cells, widths, is_numeric, layout.terminal_width)
 
 
-def _take_width_sample(rows: Iterator[Row]) -> list[Row]:
+def _sample_rows_for_widths(rows: Iterator[Row]) -> list[Row]:
     sample: list[Row] = []
     characters = 0
     for row in rows:
@@ -243,7 +243,7 @@ def _render_delimited(delimiter: str, layout: _RenderOptions, rows: Iterator[Row
 
 
 def _render_json_lines(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
-    keys = [f"{json_value(name)}: " for name in _number_repeated_names(layout.columns)]
+    keys = [f"{json_value(name)}: " for name in _deduplicate_column_names(layout.columns)]
     for row in rows:
         yield "{" + ", ".join(key + json_value(value) for key, value in zip(keys, row, strict=True)) + "}"
 
@@ -271,7 +271,7 @@ def json_value(value: Value) -> str:
     return "null" if value is None else str(value)
 
 
-def _number_repeated_names(names: Sequence[str]) -> list[str]:
+def _deduplicate_column_names(names: Sequence[str]) -> list[str]:
     """Return the column names with repeats numbered (`id`, `id_2`), because JSON readers keep one value per key."""
     keys: dict[str, None] = {}
     given = set(names)

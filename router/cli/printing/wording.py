@@ -54,7 +54,7 @@ def describe_fault_tolerance(nodes: int) -> str:
     return f"Committed data survives the loss of any {count_with_noun(nodes, 'node')}."
 
 
-def describe_head_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[str]:
+def describe_head_node_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[str]:
     """Describe what the loss of Ray's head node does. The first line is the summary."""
     if head is None:
         return []
@@ -85,7 +85,7 @@ def describe_head_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[st
 
 def fault_tolerance_summary(tolerated_nodes: int, head: HeadStatus | None) -> str:
     """Summarize how many nodes can be lost and, if raylite also runs on other nodes, what losing the head does."""
-    summary = describe_head_loss(head, tolerated_nodes)[:1] if head and head.outlive_seconds else []
+    summary = describe_head_node_loss(head, tolerated_nodes)[:1] if head and head.outlive_seconds else []
     return " ".join([describe_fault_tolerance(tolerated_nodes), *summary])
 
 

@@ -58,7 +58,7 @@ class ShellConnection:
         self.transaction_lost_error: TransactionLost | None = None
         self._transaction_started_at: float | None = None
         self._idle_since = 0.0
-        self._interrupt_outcome = InterruptOutcome.CANCELLED
+        self._interrupted_statement_outcome = InterruptOutcome.CANCELLED
 
     @property
     def transaction_state(self) -> TransactionState:
@@ -137,11 +137,11 @@ class ShellConnection:
 
         `await_cancellation` reports this `outcome` later.
         """
-        self._session_query_sender.abandoned = None
+        self._session_query_sender.cancelled_query_reply = None
         try:
             yield
         except KeyboardInterrupt:
-            self._interrupt_outcome = outcome
+            self._interrupted_statement_outcome = outcome
             raise
 
     def detect_lost_transaction(self) -> None:
@@ -152,7 +152,10 @@ class ShellConnection:
 
     def await_cancellation(self) -> InterruptOutcome:
         """After Ctrl-C, wait until the server has stopped the statement. A second Ctrl-C ends the wait."""
-        outcome, self._interrupt_outcome = self._interrupt_outcome, InterruptOutcome.CANCELLED
+        outcome, self._interrupted_statement_outcome = (
+            self._interrupted_statement_outcome,
+            InterruptOutcome.CANCELLED,
+        )
         try:
             with suppress(Error):
                 self.rows("SELECT 1")  # a session's next query waits for the outcome of the previous one
@@ -161,7 +164,7 @@ class ShellConnection:
         return self._outcome_of_interrupted_write() if outcome is InterruptOutcome.UNKNOWN else outcome
 
     def _outcome_of_interrupted_write(self) -> InterruptOutcome:
-        reply = self._session_query_sender.abandoned
+        reply = self._session_query_sender.cancelled_query_reply
         if reply is None or not reply.done() or reply.cancelled():
             return InterruptOutcome.UNKNOWN
         failure = reply.exception()

@@ -29,7 +29,7 @@ _PROMPT_MARKS_BY_TRANSACTION_STATE: Final = {
     TransactionState.OPEN: "*",
     TransactionState.LOST: "!",
 }
-_DOT_COMMANDS_BY_BARE_WORD: Final = {"exit": ".quit", "quit": ".quit", "help": ".help"}
+_DOT_COMMANDS_TYPED_WITHOUT_DOT: Final = {"exit": ".quit", "quit": ".quit", "help": ".help"}
 _STATUS_LINE_REFRESH_SECONDS: Final = 0.5
 # The named colors follow the terminal's theme, whether it is light or dark.
 _PROMPT_STYLE: Final = Style.from_dict(
@@ -88,7 +88,7 @@ def _transaction_status_line(shell: ShellInterpreter) -> str:
 
 
 def _as_dot_command(text: str) -> str | None:
-    return _DOT_COMMANDS_BY_BARE_WORD.get(text.strip().removesuffix(";").lower())
+    return _DOT_COMMANDS_TYPED_WITHOUT_DOT.get(text.strip().removesuffix(";").lower())
 
 
 def _key_bindings() -> KeyBindings:

@@ -22,13 +22,13 @@ from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli.lifecycle.cluster import RecoveredDatabase, RecoveredSystem
 from raylite.router.cli.printing.escaping import escape
-from raylite.router.cli.printing.output import format_readable, label_for_json_key, print_json, table
+from raylite.router.cli.printing.output import format_value_for_display, label_for_json_key, print_json, table
 from raylite.router.cli.printing.progress import console
 from raylite.router.cli.printing.wording import (
     ACTOR_COLUMN_HELP,
     count_with_noun,
     describe_fault_tolerance,
-    describe_head_loss,
+    describe_head_node_loss,
     describe_missing_actor,
     describe_primary_placement,
     describe_restarts,
@@ -74,7 +74,7 @@ def print_databases(
         padding=(0, 1, 0, 0),
     )
     for row in rows:
-        shown.add_row(*map(format_readable, row.values()))
+        shown.add_row(*map(format_value_for_display, row.values()))
     console.print(shown)
     if any(one.on_demand_regions for one in entries):
         console.print("* The replica starts at the first session read in its region.")
@@ -183,7 +183,7 @@ def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
     for restart in describe_restarts(found.restarts, time.time()):
         console.print(Text(printable_line(restart), style="yellow"))
     console.print(describe_fault_tolerance(found.tolerated_nodes))
-    for effect in describe_head_loss(found.head, found.tolerated_nodes):
+    for effect in describe_head_node_loss(found.head, found.tolerated_nodes):
         console.print(Text(printable_line(effect)))
     if found.crowded:
         console.print(

@@ -33,7 +33,7 @@ from raylite.router.cli.status.keyboard import watch_quit_key
 if TYPE_CHECKING:
     from raylite.router.cli.session import SystemStatus
 
-_NON_DATA_SCREEN_LINES = 7
+_HEADER_AND_FOOTER_LINES = 7
 """The number of lines that `raylite top` reserves for headings and notes, and cannot use for databases or problems."""
 _NOTE_WRAP_WIDTH = 80
 """The width to which `raylite top` wraps its fault tolerance note. It is fixed, so the line count never varies."""
@@ -192,7 +192,7 @@ def render_top(
     table.add_column("primary", no_wrap=True)
     for name in _LOAD_COLUMN_HEADERS:
         table.add_column(name, justify="right", no_wrap=True)
-    free_rows = max(1, height - _NON_DATA_SCREEN_LINES - len(lines))
+    free_rows = max(1, height - _HEADER_AND_FOOTER_LINES - len(lines))
     hosts = [one for one in busiest if one.database.startswith(HOST_NAME_PREFIX)][: free_rows // 2]
     databases = [
         one

@@ -7,7 +7,7 @@ from typing import Final
 
 from raylite.policies.errors import NotAllowed
 from raylite.policies.query import Value
-from raylite.router.cli.ui.table_sql import QuerySource, describe_table, fetch_rows
+from raylite.router.cli.ui.table_sql import DatabaseOrPastState, describe_table, fetch_rows
 from raylite.router.cli.ui.values import display_value
 
 MAX_COMPARED_ROWS: Final = 50_000
@@ -30,7 +30,7 @@ class TableDifference:
     is_partial: bool
 
 
-def compare_table(before: QuerySource, after: QuerySource, table: str) -> TableDifference:
+def compare_table(before: DatabaseOrPastState, after: DatabaseOrPastState, table: str) -> TableDifference:
     """Return what has changed in a table. Rows are matched by rowid, or by primary key if they have no rowid."""
     (old_names, old), (new_names, new) = _read_keyed_rows(before, table), _read_keyed_rows(after, table)
     names = [*dict.fromkeys((*new_names, *old_names))]
@@ -52,12 +52,12 @@ def compare_table(before: QuerySource, after: QuerySource, table: str) -> TableD
     return TableDifference(names, rows, is_old_cut or is_new_cut)
 
 
-def _read_keyed_rows(source: QuerySource, name: str) -> tuple[list[str], _RowsByKey]:
+def _read_keyed_rows(source: DatabaseOrPastState, name: str) -> tuple[list[str], _RowsByKey]:
     table = describe_table(source, name)
     if not table.key_columns:
         raise NotAllowed(f"comparing {name!r}, whose rows have no key,", "Choose a different table.")
     names, split = [one.name for one in table.columns], len(table.key_columns)
-    rows = fetch_rows(source, table.keyed_rows_sql(MAX_COMPARED_ROWS))
+    rows = fetch_rows(source, table.rows_with_keys_sql(MAX_COMPARED_ROWS))
     return names, {tuple(row[:split]): dict(zip(names, row[split:], strict=True)) for row in rows}
 
 

@@ -38,7 +38,7 @@ class Downloads:
     """The temporary files that wait to be downloaded. Each is already unlinked, and can be fetched once."""
 
     def __init__(self) -> None:
-        self._files: dict[str, BinaryIO] = {}
+        self._pending_files: dict[str, BinaryIO] = {}
 
     async def start_download(self, filename: str, write: Callable[[Path], object]) -> None:
         """Write a file on another thread, and make the browser download it.
@@ -48,15 +48,15 @@ class Downloads:
         file = await run_or_show_error(partial(_write_temporary_file, filename.rpartition(".")[2], write))
         if file is None:
             return
-        if len(self._files) >= MAX_PENDING_DOWNLOADS:
-            self._files.pop(next(iter(self._files))).close()
+        if len(self._pending_files) >= MAX_PENDING_DOWNLOADS:
+            self._pending_files.pop(next(iter(self._pending_files))).close()
         token = secrets.token_urlsafe(16)
-        self._files[token] = file
+        self._pending_files[token] = file
         ui.download.from_url(DOWNLOAD_ROUTE.format(token=token), filename)
 
     async def send_file(self, token: str) -> Response:
         """Respond to the browser's HTTP request for a prepared file, or with 404 if the download has expired."""
-        file = self._files.pop(token, None)
+        file = self._pending_files.pop(token, None)
         if file is None:
             return PlainTextResponse("This download has expired. Start it again from the page.\n", 404)
         return StreamingResponse(_read_chunks(file), media_type="application/octet-stream")

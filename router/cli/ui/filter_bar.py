@@ -26,8 +26,8 @@ class FilterBar:
         self._columns: dict[str, Column] = {}
         self.active_filters: tuple[RowFilter, ...] = ()
         with add_toolbar():
-            self._column_select = ui.select([], label="Column").props(INPUT_FIELD_PROPS).classes("w-48")
-            self._operator_select = (
+            self._column_dropdown = ui.select([], label="Column").props(INPUT_FIELD_PROPS).classes("w-48")
+            self._operator_dropdown = (
                 ui.select([*FILTER_OPERATORS], label="Operator", value="=")
                 .props(INPUT_FIELD_PROPS)
                 .classes("w-36")
@@ -39,7 +39,7 @@ class FilterBar:
                 .on("keydown.enter", self._add_filter)
             )
             self._value_input.bind_enabled_from(
-                self._operator_select, "value", lambda name: "?" in FILTER_OPERATORS[name]
+                self._operator_dropdown, "value", lambda name: "?" in FILTER_OPERATORS[name]
             )
             add_toolbar_button("Add filter", "filter_alt", self._add_filter)
             self._filter_chips = ui.row().classes("gap-0")
@@ -47,14 +47,14 @@ class FilterBar:
     def reset(self, columns: Sequence[Column]) -> None:
         """Set the columns that can be filtered, and remove all filters without calling `on_change`."""
         self._columns = {one.name: one for one in columns}
-        self._column_select.set_options([*self._columns], value=next(iter(self._columns), None))
+        self._column_dropdown.set_options([*self._columns], value=next(iter(self._columns), None))
         self._set_filters(())
 
     async def _add_filter(self) -> None:
-        if self._column_select.value in self._columns:
+        if self._column_dropdown.value in self._columns:
             added = RowFilter(
-                self._columns[self._column_select.value],
-                self._operator_select.value,
+                self._columns[self._column_dropdown.value],
+                self._operator_dropdown.value,
                 self._value_input.value or "",
             )
             self._set_filters((*self.active_filters, added))

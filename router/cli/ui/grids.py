@@ -184,7 +184,7 @@ class Pager:
         )
         self._next_button = self._add_button("Next page", "chevron_right", lambda: self.offset + PAGE_ROWS)
         self._last_button = self._add_button("Last page", "last_page", lambda: self._last_page_offset)
-        self._label = ui.label().classes("text-sm")
+        self._row_range_label = ui.label().classes("text-sm")
         self.clear()
 
     def _add_button(self, title: str, icon: str, offset: Callable[[], int]) -> ui.button:
@@ -200,7 +200,7 @@ class Pager:
         self._first_button.enabled = self._previous_button.enabled = self.offset > 0
         self._next_button.enabled, self._last_button.enabled = has_more, has_more and total is not None
         of_total = "" if total is None else f" of {total:,}"
-        self._label.text = (
+        self._row_range_label.text = (
             f"Rows {self.offset + 1:,}\N{EN DASH}{self.offset + rows:,}{of_total}" if rows else "No rows"
         )
 
@@ -208,4 +208,4 @@ class Pager:
         """Return to the first page, disable the buttons and empty the label."""
         self.offset = 0
         self.show_position(0, None, has_more=False)
-        self._label.text = ""
+        self._row_range_label.text = ""

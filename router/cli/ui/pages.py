@@ -22,7 +22,7 @@ from raylite.router.cli.ui.downloads import Downloads
 from raylite.router.cli.ui.grids import GRID_CSS, Grid, number_column, text_column
 from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.parts import (
-    GRAY,
+    CHART_GRAY_COLOR,
     INPUT_FIELD_PROPS,
     add_large_statistic,
     add_page_frame,
@@ -207,7 +207,7 @@ class WebPages:
             "yAxis": {"min": -60, "max": 75, **hidden},
             "series": [
                 {"type": "scatter", "data": WORLD_MAP_POINTS, "symbolSize": 2, "silent": True,
-                "itemStyle": {"color": GRAY}},
+                "itemStyle": {"color": CHART_GRAY_COLOR}},
                 {"type": "scatter", "data": places, "label": label},
             ],
         }  # fmt: skip

@@ -14,7 +14,7 @@ from nicegui import ui
 from raylite.policies.errors import Error
 
 T = TypeVar("T")
-GRAY: Final = "#8888"
+CHART_GRAY_COLOR: Final = "#8888"
 INPUT_FIELD_PROPS: Final = "dense outlined options-dense"
 """The style properties of the web UI's input fields, in the syntax of Quasar, the component library of NiceGUI."""
 
@@ -40,7 +40,7 @@ def add_toolbar_button(title: str, icon: str, on_click: Callable[[], object]) ->
     return ui.button(title, icon=icon, on_click=on_click).props("flat dense no-caps").classes("px-2")
 
 
-def add_table_select() -> ui.select:
+def add_table_dropdown() -> ui.select:
     """Add a searchable drop-down list for choosing a table. The caller fills in the table names."""
     return ui.select([], label="Table", with_input=True).props(INPUT_FIELD_PROPS).classes("w-64")
 
@@ -76,7 +76,7 @@ def line_chart_options(title: str, series: dict[str, list[tuple[float, float]]])
         "tooltip": {"trigger": "axis"},
         "grid": {"left": 48, "right": 12, "top": 32, "bottom": 48},
         "xAxis": {"type": "time", "axisLabel": {"hideOverlap": True}},
-        "yAxis": {"type": "value", "splitLine": {"lineStyle": {"color": GRAY}}},
+        "yAxis": {"type": "value", "splitLine": {"lineStyle": {"color": CHART_GRAY_COLOR}}},
         "series": [{**line, "name": name, "data": points} for name, points in series.items()],
     }
 

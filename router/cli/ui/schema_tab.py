@@ -14,11 +14,11 @@ from nicegui import ui
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.router.cli.ui.downloads import Downloads, download_button
 from raylite.router.cli.ui.grids import Grid, text_column
-from raylite.router.cli.ui.parts import add_table_select, add_toolbar, add_toolbar_button, run_or_show_error
+from raylite.router.cli.ui.parts import add_table_dropdown, add_toolbar, add_toolbar_button, run_or_show_error
 from raylite.router.cli.ui.table_sql import (
     BoundSql,
     Column,
-    QuerySource,
+    DatabaseOrPastState,
     describe_table,
     fetch_rows,
     list_tables,
@@ -45,7 +45,7 @@ class Schema:
     sql: str
 
 
-def read_schema(source: QuerySource, name: str) -> Schema:
+def read_schema(source: DatabaseOrPastState, name: str) -> Schema:
     """Return the schema of a table or view."""
     references: dict[str, list[str]] = {}
     for column, parent, target, on_delete in fetch_rows(source, BoundSql(_FOREIGN_KEYS_SQL, (name,))):
@@ -80,7 +80,7 @@ class SchemaTab:
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._downloads = database, downloads
         with add_toolbar():
-            self._table_select = add_table_select().on_value_change(self._show_schema)
+            self._table_dropdown = add_table_dropdown().on_value_change(self._show_schema)
             add_toolbar_button("Refresh", "refresh", self.refresh)
             ui.space()
             download_button(_EXPORT_CHOICES, self._download)
@@ -94,17 +94,17 @@ class SchemaTab:
         """Read the list of tables and the chosen table's schema again."""
         if (tables := await run_or_show_error(partial(list_tables, self._database))) is None:
             return
-        chosen = self._table_select.value
-        self._table_select.set_options(
+        chosen = self._table_dropdown.value
+        self._table_dropdown.set_options(
             [*tables], value=chosen if chosen in tables else next(iter(tables), None)
         )
-        if self._table_select.value == chosen:  # otherwise the change has shown it
+        if self._table_dropdown.value == chosen:  # otherwise the change has shown it
             await self._show_schema()
 
     async def _show_schema(self) -> None:
-        name = self._table_select.value
+        name = self._table_dropdown.value
         schema = None if name is None else await run_or_show_error(partial(read_schema, self._database, name))
-        if name == self._table_select.value:
+        if name == self._table_dropdown.value:
             self._grid.set_rows(schema.columns if schema else ())
             self._schema_sql_label.text = schema.sql if schema else ""
 

@@ -60,7 +60,7 @@ class AccessKeyMiddleware:
             await send({"type": "websocket.close", "code": 1008})
 
 
-def application(monitor: SystemMonitor, key: str) -> FastAPI:
+def build_asgi_app(monitor: SystemMonitor, key: str) -> FastAPI:
     """Return the ASGI application of the web pages, protected by this key."""
     app = FastAPI(openapi_url=None)
     downloads = Downloads()
@@ -77,7 +77,7 @@ def serve(session: CliSession, host: str, port: int, ready: Callable[[str], None
         SystemMonitor(partial(session.status_with_load_sample, ""), session.database_page),
         secrets.token_urlsafe(16),
     )
-    app = application(monitor, key)
+    app = build_asgi_app(monitor, key)
     listener = socket.create_server((host, port))
     server = uvicorn.Server(uvicorn.Config(app, log_level="warning"))
 

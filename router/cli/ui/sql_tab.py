@@ -56,7 +56,7 @@ class SqlTab:
                 "no-caps"
             )
             add_toolbar_button("Show query plan", "account_tree", partial(self._run_editor_sql, explain=True))
-            self._result_select = ui.select({}, on_change=self._show_selected_result).props(
+            self._result_dropdown = ui.select({}, on_change=self._show_selected_result).props(
                 "dense outlined options-dense"
             )
             ui.space()
@@ -97,14 +97,14 @@ class SqlTab:
             for index, one in enumerate(results)
             if one.columns
         }
-        self._result_select.visible = len(options) > 1
-        self._result_select.set_options(options, value=max(options, default=None))
+        self._result_dropdown.visible = len(options) > 1
+        self._result_dropdown.set_options(options, value=max(options, default=None))
 
     def _show_selected_result(self) -> None:
-        if self._result_select.value is None:
+        if self._result_dropdown.value is None:
             self._result_view.show((), ())
         else:
-            result = self._results[self._result_select.value]
+            result = self._results[self._result_dropdown.value]
             self._result_view.show(result.columns, result.rows)
 
 

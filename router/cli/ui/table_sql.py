@@ -13,7 +13,7 @@ from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.cli.ui.values import MAX_CELL_LENGTH, parse_cell_input
 from raylite.router.client.sync import Database, Past
 
-QuerySource = Database | Past
+DatabaseOrPastState = Database | Past
 PageRow = Sequence[Value]
 """A row of the table browser's page query: the values of the key columns, and then the values to display."""
 
@@ -33,7 +33,7 @@ FILTER_OPERATORS: Final = {
 }
 _TEXT_SEARCH_OPERATORS: Final = ("contains", "starts with")
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
-_TABLE_XINFO_HIDDEN_VALUE: Final = 1
+_XINFO_HIDDEN_COLUMN_CODE: Final = 1
 """The value of `hidden` in `PRAGMA table_xinfo` for a virtual table's hidden column.
 
 Generated columns have higher values.
@@ -124,7 +124,7 @@ class Table:
         """Build the query for the complete values of all matching rows."""
         return self._select_sql([_qualify_column(column.name) for column in self.columns], filters, sort)
 
-    def keyed_rows_sql(self, limit: int) -> BoundSql:
+    def rows_with_keys_sql(self, limit: int) -> BoundSql:
         """Build the query for the key and the complete values of the first `limit` rows."""
         names = (*self.key_columns, *(column.name for column in self.columns))
         return BoundSql(
@@ -220,12 +220,12 @@ def _truncated_value_sql(name: str) -> str:
     return f"iif(typeof({name}) = 'text' AND instr({name}, char(0)), {head} || char(0), {head})"
 
 
-def list_tables(source: QuerySource) -> dict[str, str]:
+def list_tables(source: DatabaseOrPastState) -> dict[str, str]:
     """Return the type of each of the user's tables and views, by name: `table`, `virtual` or `view`."""
     return {str(name): str(kind) for name, kind in fetch_rows(source, BoundSql(_TABLES_SQL))}
 
 
-def describe_table(source: QuerySource, name: str) -> Table:
+def describe_table(source: DatabaseOrPastState, name: str) -> Table:
     """Read the columns and the key of a table or view. Raise `StatementError` if it does not exist."""
     found = fetch_rows(source, BoundSql(_COLUMNS_SQL, (name,)))
     if not found:
@@ -236,7 +236,7 @@ def describe_table(source: QuerySource, name: str) -> Table:
             int(position or 0), bool(hidden),
         )
         for _, _, column, declared, not_null, default, position, hidden in found
-        if hidden != _TABLE_XINFO_HIDDEN_VALUE
+        if hidden != _XINFO_HIDDEN_COLUMN_CODE
     )  # fmt: skip
     kind, without_rowid = found[0][:2]
     if kind == "view":
@@ -250,6 +250,6 @@ def describe_table(source: QuerySource, name: str) -> Table:
     return Table(name, columns, tuple(one for one in _ROWID_NAMES if one not in taken)[:1])
 
 
-def fetch_rows(source: QuerySource, sql: BoundSql, timeout: float | None = None) -> list[list[Value]]:
+def fetch_rows(source: DatabaseOrPastState, sql: BoundSql, timeout: float | None = None) -> list[list[Value]]:
     """Run a statement and return its rows."""
     return source.prepare(InternalSqlText(UI_QUERY_COMMENT + sql.text)).bind(*sql.params).raw(timeout=timeout)

@@ -29,7 +29,7 @@ from raylite.router.cli.ui.filter_bar import FilterBar
 from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
 from raylite.router.cli.ui.parts import (
     INPUT_FIELD_PROPS,
-    add_table_select,
+    add_table_dropdown,
     add_toolbar,
     add_toolbar_button,
     run_or_show_error,
@@ -38,7 +38,7 @@ from raylite.router.cli.ui.parts import (
 from raylite.router.cli.ui.table_sql import (
     UI_QUERY_COMMENT,
     BoundSql,
-    QuerySource,
+    DatabaseOrPastState,
     SortOrder,
     Table,
     describe_table,
@@ -57,7 +57,7 @@ class TablesTab:
 
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._downloads = database, downloads
-        self._query_source: QuerySource = database
+        self._database_or_past_state: DatabaseOrPastState = database
         self._requested_table_name: str | None = None
         self._table: Table | None = None
         self._sort_order: SortOrder | None = None
@@ -67,14 +67,14 @@ class TablesTab:
         self._has_grid_columns = False
         self._lock = asyncio.Lock()  # requests take effect in the order of the clicks
         with add_toolbar():
-            self._table_select = add_table_select().on_value_change(self._on_table_chosen)
-            self._as_of_input = (
+            self._table_dropdown = add_table_dropdown().on_value_change(self._on_table_chosen)
+            self._as_of_time_input = (
                 ui.input("As of (time or bookmark)").props(f"{INPUT_FIELD_PROPS} clearable").classes("w-80")
             )
-            self._as_of_input.on("keydown.enter", self.refresh).on("clear", self.refresh)
+            self._as_of_time_input.on("keydown.enter", self.refresh).on("clear", self.refresh)
             add_toolbar_button("Refresh", "refresh", self.refresh)
             ui.space()
-            self._add_button = add_toolbar_button("Add row", "add", self._add_row)
+            self._add_row_button = add_toolbar_button("Add row", "add", self._add_row)
             self._delete_button = add_toolbar_button("Delete rows", "delete", self._delete_selected_rows)
             self._download_button = download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
         self._filter_bar = FilterBar(self._reload_from_first_page)
@@ -91,15 +91,17 @@ class TablesTab:
     async def refresh(self) -> None:
         """Read the list of tables and the current page again."""
         async with self._lock:
-            moment = (self._as_of_input.value or "").strip()
+            moment = (self._as_of_time_input.value or "").strip()
             try:
                 source = await asyncio.to_thread(self._database.at, moment) if moment else self._database
                 names = [*await asyncio.to_thread(list_tables, source)]
                 name = (
-                    self._table_select.value if self._table_select.value in names else next(iter(names), None)
+                    self._table_dropdown.value
+                    if self._table_dropdown.value in names
+                    else next(iter(names), None)
                 )
                 self._requested_table_name = name
-                self._table_select.set_options(names, value=name)
+                self._table_dropdown.set_options(names, value=name)
                 table = None if name is None else await asyncio.to_thread(describe_table, source, name)
             except Error as error:
                 self._open_table(None, self._database)
@@ -110,23 +112,23 @@ class TablesTab:
         await self._count_matching_rows()
 
     async def _on_table_chosen(self) -> None:
-        if self._table_select.value not in (None, self._requested_table_name):
+        if self._table_dropdown.value not in (None, self._requested_table_name):
             await self.refresh()
 
-    def _open_table(self, table: Table | None, source: QuerySource) -> None:
+    def _open_table(self, table: Table | None, source: DatabaseOrPastState) -> None:
         """Show a table from the current or an earlier database state.
 
         Keep the filters, sorting and page if possible.
         """
         was_editable, is_same = self._is_editable, table is not None and table == self._table
-        self._table, self._query_source, self._total_row_count = table, source, None
+        self._table, self._database_or_past_state, self._total_row_count = table, source, None
         if not is_same:
             self._filter_bar.reset(table.columns if table else ())
         if not is_same or was_editable != self._is_editable:
             self._sort_order, self._rows, self._selected_row_ids, self._has_grid_columns = None, {}, [], False
             self._pager.clear()
             self._grid.set_columns_and_rows((), {})
-        self._add_button.enabled, self._download_button.enabled = self._is_editable, table is not None
+        self._add_row_button.enabled, self._download_button.enabled = self._is_editable, table is not None
         self._on_rows_selected(self._selected_row_ids)
         if self._is_editable:
             self._hint_label.text = f"Double-click a cell to edit it. {CELL_INPUT_HINT}"
@@ -138,7 +140,9 @@ class TablesTab:
     @property
     def _is_editable(self) -> bool:
         return (
-            self._query_source is self._database and self._table is not None and bool(self._table.key_columns)
+            self._database_or_past_state is self._database
+            and self._table is not None
+            and bool(self._table.key_columns)
         )
 
     async def _set_sort(self, sort: SortOrder | None) -> None:
@@ -165,7 +169,7 @@ class TablesTab:
         offset, found = self._pager.offset, []
         try:
             sql = table.page_sql(self._filter_bar.active_filters, self._sort_order, PAGE_ROWS + 1, offset)
-            found = await asyncio.to_thread(fetch_rows, self._query_source, sql)
+            found = await asyncio.to_thread(fetch_rows, self._database_or_past_state, sql)
         except Error as error:
             show_problems(self._error_panel, [str(error)])
             self._total_row_count = None
@@ -195,7 +199,11 @@ class TablesTab:
 
     async def _count_matching_rows(self) -> None:
         """Count the matching rows and show the total. The count runs outside the lock, because it can be slow."""
-        table, source, filters = asked = self._table, self._query_source, self._filter_bar.active_filters
+        table, source, filters = asked = (
+            self._table,
+            self._database_or_past_state,
+            self._filter_bar.active_filters,
+        )
         if table is None or self._total_row_count is not None:
             return
         with suppress(Error):
@@ -204,7 +212,7 @@ class TablesTab:
             )
             async with self._lock:
                 if (
-                    asked == (self._table, self._query_source, self._filter_bar.active_filters)
+                    asked == (self._table, self._database_or_past_state, self._filter_bar.active_filters)
                     and self._total_row_count is None
                 ):
                     self._total_row_count = int(found[0][0] or 0)
@@ -274,7 +282,7 @@ class TablesTab:
         if (table := self._table) is not None:
             write = partial(
                 _write_table_to_file,
-                self._query_source,
+                self._database_or_past_state,
                 table,
                 table.rows(self._filter_bar.active_filters, self._sort_order),
                 form,
@@ -282,7 +290,9 @@ class TablesTab:
             await self._downloads.start_download(f"{table.name}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write)
 
 
-def _write_table_to_file(source: QuerySource, table: Table, sql: BoundSql, form: str, path: Path) -> None:
+def _write_table_to_file(
+    source: DatabaseOrPastState, table: Table, sql: BoundSql, form: str, path: Path
+) -> None:
     with source.prepare(InternalSqlText(UI_QUERY_COMMENT + sql.text)).bind(*sql.params).stream() as stream:
         write_rows(path, form, [column.name for column in table.columns], stream)
 

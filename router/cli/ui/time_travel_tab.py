@@ -16,7 +16,7 @@ from raylite.router.cli.ui.difference import MAX_COMPARED_ROWS, compare_table
 from raylite.router.cli.ui.downloads import Downloads
 from raylite.router.cli.ui.parts import (
     INPUT_FIELD_PROPS,
-    add_table_select,
+    add_table_dropdown,
     add_toolbar,
     add_toolbar_button,
     run_or_show_error,
@@ -43,9 +43,9 @@ class TimeTravelTab:
             self._time_slider.on(
                 "update:model-value", lambda event: self._set_restore_time(1000 * event.args)
             )
-        self._range_label = ui.label().classes("text-xs opacity-70")
+        self._restorable_range_label = ui.label().classes("text-xs opacity-70")
         with add_toolbar():
-            self._table_select = add_table_select()
+            self._table_dropdown = add_table_dropdown()
             add_toolbar_button("Compare with now", "difference", self._compare_with_present)
             ui.space()
             add_toolbar_button("Fork from this point", "fork_right", self._fork)
@@ -60,11 +60,11 @@ class TimeTravelTab:
     async def refresh(self) -> None:
         """Read the tables and the range of restore points again."""
         found = await run_or_show_error(partial(list_tables, self._database)) or {}
-        names, chosen = [name for name, kind in found.items() if kind != "view"], self._table_select.value
-        self._table_select.set_options(names, value=chosen if chosen in names else next(iter(names), None))
+        names, chosen = [name for name, kind in found.items() if kind != "view"], self._table_dropdown.value
+        self._table_dropdown.set_options(names, value=chosen if chosen in names else next(iter(names), None))
         if (span := await run_or_show_error(self._database.span)) is None:
             return
-        self._range_label.text = (
+        self._restorable_range_label.text = (
             f"Restore points range from {format_time_us(span.oldest_us)} to {format_time_us(span.newest_us)}."
         )
         # Rounding up keeps the first and the last entry within the slider's milliseconds.
@@ -82,7 +82,7 @@ class TimeTravelTab:
         return str(self._restore_point_input.value or "").strip()
 
     async def _compare_with_present(self) -> None:
-        name, point, database = self._table_select.value, self._restore_point, self._database
+        name, point, database = self._table_dropdown.value, self._restore_point, self._database
         self._summary_label.text = ""
         self._difference_view.show((), ())
         if (

@@ -11,12 +11,12 @@ from raylite.policies import limits
 from raylite.policies.errors import Invalid, OutcomeUnknown, TransactionLost, Unreachable
 from raylite.policies.query import Mode
 from raylite.policies.query import Statement as SqlStatement
-from raylite.router.execution.askers import Asker
+from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.background import background
 from raylite.router.execution.parameters import resolve_timeout_seconds, validate_batch_size
-from raylite.router.execution.results import TimedAnswer
+from raylite.router.execution.results import TimedResponse
 from raylite.router.execution.transactions import TransactionExecutor
-from raylite.router.features.calls.asker import FunctionQueryExecutor, run_without_event_loop
+from raylite.router.features.calls.query_executor import FunctionQueryExecutor, run_without_event_loop
 from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ MIN_TIMEOUT_SECONDS = 0.001
 class BlockingHandle:
     """The base class of blocking handles. Queries run on the background loop. `seconds` is the default timeout."""
 
-    def __init__(self, asker: Asker, seconds: float) -> None:
+    def __init__(self, asker: QueryExecutor, seconds: float) -> None:
         self._asker, self._seconds = asker, seconds
 
     def _resolve_timeout(self, timeout: float | None) -> float:
@@ -44,7 +44,7 @@ class BlockingHandle:
         if isinstance(self._asker, FunctionQueryExecutor):
             return run_without_event_loop(ask(seconds, permit))
         try:
-            return background.run(ask(seconds, permit), seconds + limits.BLOCKING_CALL_GRACE_SECONDS)
+            return background.run(ask(seconds, permit), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
         except Invalid as error:  # the frames of the event loop say nothing about a mistake in the query
             raise error.with_traceback(None) from error.__cause__
         except OutcomeUnknown as error:
@@ -57,7 +57,7 @@ class BlockingHandle:
 
     async def _run(
         self, mode: Mode, texts: Sequence[SqlStatement], seconds: float, permit: WritePermit
-    ) -> TimedAnswer:
+    ) -> TimedResponse:
         return await self._asker.run_query(mode, validate_batch_size(texts), seconds, permit)
 
 

@@ -25,8 +25,8 @@ from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
 from raylite.router.execution.background import background, run_read_only_coroutine
 from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
-from raylite.router.execution.results import Result, results_of
-from raylite.router.features.feed.settings import alter_feed, build_retention_alteration, validate_table_names
+from raylite.router.execution.results import Result, results_from_response
+from raylite.router.features.feed.settings import alter_feed, build_retention_change, validate_table_names
 from raylite.router.features.files.tables.options import Loaded
 from raylite.router.features.files.transfer.common import Exported, ImportedFile, ProgressCallback
 
@@ -142,7 +142,7 @@ class Database(DatabaseOrSession):
         asked = self._wait(
             partial(self._run, Mode.SCRIPT, (build_validated_statement(Mode.SCRIPT, sql),)), timeout
         )
-        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
+        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> Session:
         """Create a session, which reads from the nearest replica and always sees its own writes.
@@ -397,7 +397,7 @@ class Database(DatabaseOrSession):
             path, kind=kind, tables=tables, schema=schema, data=data, table=table, escape_formulas=escape_formulas,
             progress=progress, timeout=seconds,
         )  # fmt: skip
-        return run_read_only_coroutine(work, seconds + limits.BLOCKING_CALL_GRACE_SECONDS)
+        return run_read_only_coroutine(work, seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
 
     def import_file(
         self,
@@ -439,7 +439,7 @@ class Database(DatabaseOrSession):
         """
         seconds = resolve_timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.import_file(path, name=name, progress=progress, timeout=seconds)
-        return background.run(work, seconds + limits.BLOCKING_CALL_GRACE_SECONDS)
+        return background.run(work, seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
 
     def close(self) -> None:
         """Do nothing. All handles share the process's connections, which `raylite.shutdown` closes.
@@ -493,7 +493,7 @@ class Database(DatabaseOrSession):
         Raises:
             ParameterError: A limit is negative or not a finite number.
         """
-        self._alter_feed(build_retention_alteration(keep_seconds, keep_bytes), timeout)
+        self._alter_feed(build_retention_change(keep_seconds, keep_bytes), timeout)
 
     def _alter_feed(self, alteration: FeedSettingsChange, timeout: float | None) -> None:
         self._wait(partial(alter_feed, self._asker, alteration), timeout)
@@ -627,7 +627,7 @@ class Database(DatabaseOrSession):
             header=header, skip_lines=skip_lines, quotes=quotes, key=key, sheet=sheet, progress=progress,
             timeout=seconds,
         )  # fmt: skip
-        return background.run(work, seconds + limits.BLOCKING_CALL_GRACE_SECONDS)
+        return background.run(work, seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
 
     def info(self) -> DatabaseInfo:
         """Return the database's id, its regions and the status of its actors, without waking a hibernating database.

@@ -93,7 +93,7 @@ class DatabaseOrSession(Queries):
         seconds = self._resolve_timeout(timeout)
         work = take_snapshot(self._asker, validate_table_names(tables), seconds)
         return Snapshot(
-            run_read_only_coroutine(work, 2 * seconds + limits.BLOCKING_CALL_GRACE_SECONDS), seconds
+            run_read_only_coroutine(work, 2 * seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS), seconds
         )
 
     def change_feed(self, *, timeout: float | None = None) -> FeedInfo:
@@ -107,7 +107,7 @@ class DatabaseOrSession(Queries):
         """
         seconds = self._resolve_timeout(timeout)
         return run_read_only_coroutine(
-            read_feed_info(self._asker, seconds), seconds + limits.BLOCKING_CALL_GRACE_SECONDS
+            read_feed_info(self._asker, seconds), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
         )
 
     @overload

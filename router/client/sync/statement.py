@@ -17,11 +17,11 @@ from raylite.router.execution.parameters import Parameters, build_executemany_st
 from raylite.router.execution.results import (
     Result,
     Row,
-    TimedAnswer,
-    as_lists,
+    TimedResponse,
     empty_result,
     first_row_or_value,
-    results_of,
+    results_from_response,
+    rows_as_lists,
 )
 from raylite.router.features.live.queries import LiveQuery
 
@@ -108,7 +108,7 @@ class Statement(BlockingHandle):
             ```
         """
         asked = self._ask(timeout)
-        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     def run(self, *, timeout: float | None = None) -> Result:
         """Run the statement and return its result. `run` is identical to `all`, and is conventionally used for writes.
@@ -154,7 +154,7 @@ class Statement(BlockingHandle):
         if not text.rows:
             return empty_result()
         asked = self._wait(partial(self._run, Mode.MANY, (text,)), timeout)
-        return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     @overload
     def first(self, column: None = None, *, timeout: float | None = None) -> Row | None: ...
@@ -203,7 +203,7 @@ class Statement(BlockingHandle):
             assert rows == [["customer", "qty"], ["ada", 3], ["grace", 5]]
             ```
         """
-        return as_lists(self._ask(timeout).answer.results[0], column_names=column_names)
+        return rows_as_lists(self._ask(timeout).answer.results[0], column_names=column_names)
 
     def stream(self, *, timeout: float | None = None) -> RowStream:
         """Run the statement and return its rows in batches, so that a result of any size needs little memory.
@@ -268,7 +268,7 @@ class Statement(BlockingHandle):
         text = self._inner.text_for(self._asker.database_id)
         return LiveQuery(self._asker, text, self._resolve_timeout(timeout), idle_timeout)
 
-    def _ask(self, timeout: float | None) -> TimedAnswer:
+    def _ask(self, timeout: float | None) -> TimedResponse:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""
         seconds = (
             self._seconds if timeout is None else self._resolve_timeout(timeout)

@@ -92,7 +92,9 @@ class Transaction(Queries):
             ParameterError: `commit` or `rollback` was already called.
         """
         seconds = self._resolve_timeout(timeout)
-        background.run(self._inner.commit(timeout=seconds), seconds + limits.BLOCKING_CALL_GRACE_SECONDS)
+        background.run(
+            self._inner.commit(timeout=seconds), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
+        )
 
     def rollback(self) -> None:
         """Roll back the transaction. Do nothing if `commit` or `rollback` was already called."""
@@ -100,6 +102,6 @@ class Transaction(Queries):
             background.loop.call_soon(self._inner.leave)
             return
         try:
-            background.run(self._inner.rollback(), limits.BLOCKING_CALL_GRACE_SECONDS)
+            background.run(self._inner.rollback(), limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
         except OutcomeUnknown:  # the loop is blocked or has ended; without COMMIT, nothing is applied
             call_soon_in_background(self._inner.leave)

@@ -36,7 +36,7 @@ _IMMUTABLE_TYPES: Final = frozenset(
 """The types whose instances always pickle to the same bytes. A logger's pickle has only its name."""
 _COLLECTION_TYPES: Final = frozenset((tuple, list, set, frozenset))
 _GLOBAL_NAME_OPCODES: Final = frozenset(("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME"))
-_UNBOUND_MARKER: Final = object()
+_NO_VALUE_SENTINEL: Final = object()
 
 
 def collect_captured_objects(function: object) -> CapturedObjects | None:
@@ -52,7 +52,7 @@ def collect_captured_objects(function: object) -> CapturedObjects | None:
         if kind in _IMMUTABLE_TYPES or _is_from_installed_module(value):
             found.append(value)
         elif id(value) in positions:
-            found += _UNBOUND_MARKER, positions[id(value)]
+            found += _NO_VALUE_SENTINEL, positions[id(value)]
         else:
             parts = _referenced_objects(value)
             if parts is None or len(found) + len(pending) + len(parts) > _MAX_CAPTURED_OBJECTS:
@@ -85,7 +85,7 @@ def _referenced_objects(value: Any) -> list[Any] | None:
     if kind is FunctionType:
         code, names = value.__code__, value.__globals__
         parts = [code, value.__qualname__, value.__defaults__, value.__kwdefaults__, value.__dict__ or None]
-        parts += [names.get(name, _UNBOUND_MARKER) for name in _global_names(code)]
+        parts += [names.get(name, _NO_VALUE_SENTINEL) for name in _global_names(code)]
         try:
             return parts + [cell.cell_contents for cell in value.__closure__ or ()]
         except ValueError:  # an empty cell

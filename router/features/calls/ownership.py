@@ -12,7 +12,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-_PACKAGE_FOLDERS: Final = frozenset(("site-packages", "dist-packages"))
+_SITE_PACKAGES_FOLDER_NAMES: Final = frozenset(("site-packages", "dist-packages"))
 _SOURCE_FILE_CACHE_SIZE: Final = 4096
 
 
@@ -33,6 +33,6 @@ def defining_module(defined: object) -> ModuleType | None:
 @lru_cache(_SOURCE_FILE_CACHE_SIZE)
 def _is_user_source_file(file: str) -> bool:
     path = Path(file)
-    if path.suffix != ".py" or _PACKAGE_FOLDERS.intersection(path.parts):
+    if path.suffix != ".py" or _SITE_PACKAGES_FOLDER_NAMES.intersection(path.parts):
         return False
     return not path.resolve().is_relative_to(Path(sysconfig.get_path("stdlib")).resolve())

@@ -23,9 +23,9 @@ STANDARD_PICKLE_TYPES: Final = frozenset((type(None), bool, int, float, str, byt
 """The types of the values that the standard `pickle` module handles, without cloudpickle."""
 _LRU_CACHE_WRAPPER_TYPE: Final = type(lru_cache(len))
 _cloudpickle_registry_lock: Final = threading.Lock()
-_token_by_sent_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
-_sent_class_by_token: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
-_token_by_received_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
+_uuid_by_pickled_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
+_pickled_class_by_uuid: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
+_uuid_by_unpickled_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
 _initial_class_attributes: Final[WeakKeyDictionary[type, frozenset[str]]] = WeakKeyDictionary()
 """The names of the attributes that each unpickled class had before its pickled attributes were set."""
 
@@ -74,9 +74,9 @@ class _RequestPickler(cloudpickle.Pickler):
         if (
             isinstance(value, type) and isinstance(reduced, tuple) and len(reduced) > 2
         ):  # a class with its content
-            token = _token_by_sent_class.setdefault(value, uuid.uuid4().hex)
-            _sent_class_by_token[token] = value
-            return _rebuild_received_class, (token, *reduced[:2]), *reduced[2:]
+            token = _uuid_by_pickled_class.setdefault(value, uuid.uuid4().hex)
+            _pickled_class_by_uuid[token] = value
+            return _rebuild_unpickled_class, (token, *reduced[:2]), *reduced[2:]
         return reduced
 
     def _reduce_by_value(self, value: Any, module: ModuleType) -> Any:
@@ -96,8 +96,8 @@ class _RequestPickler(cloudpickle.Pickler):
 class _ResponsePickler(cloudpickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         # By value, loading would overwrite the methods of the caller's class with copies that have other globals.
-        if isinstance(value, type) and (token := _token_by_received_class.get(value)) is not None:
-            return _find_sent_class, (token,)
+        if isinstance(value, type) and (token := _uuid_by_unpickled_class.get(value)) is not None:
+            return _find_original_class_by_uuid, (token,)
         if isinstance(value, BaseException):
             kind = type(value)
             # By default, loading calls `__init__` with the message, which few constructors expect.
@@ -122,19 +122,19 @@ def _rebuild_code(file: str, create: Callable[..., CodeType], arguments: tuple[o
     return create(*arguments).replace(co_filename=file)
 
 
-def _rebuild_received_class(token: str, create: Callable[..., type], arguments: tuple[object, ...]) -> type:
+def _rebuild_unpickled_class(token: str, create: Callable[..., type], arguments: tuple[object, ...]) -> type:
     created = create(*arguments)
     # cloudpickle returns the class of an earlier call if that still exists, with whatever the call added to it.
     for name in vars(created).keys() - _initial_class_attributes.setdefault(
         created, frozenset(vars(created))
     ):
         type.__delattr__(created, name)
-    _token_by_received_class[created] = token
+    _uuid_by_unpickled_class[created] = token
     return created
 
 
-def _find_sent_class(token: str) -> type:
-    return _sent_class_by_token[token]
+def _find_original_class_by_uuid(token: str) -> type:
+    return _pickled_class_by_uuid[token]
 
 
 def _rebuild_exception(kind: type[BaseException], arguments: tuple[object, ...]) -> BaseException:

@@ -15,7 +15,7 @@ from raylite.policies import limits
 from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, ParameterError, PartlyApplied
 from raylite.policies.features.calls import PYTHON_VERSION, Call, CallFailure, CallOutput, call_label_sql
 from raylite.policies.query import Answer, Mode, Statement, error_from_failure
-from raylite.router.execution.askers import Asker, PrimaryAsker
+from raylite.router.execution.askers import PrimaryAsker, QueryExecutor
 from raylite.router.execution.conversion import type_name
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.session_order import SessionAsker
@@ -82,8 +82,13 @@ class FunctionCall:
             what = f"the pickled size of the function {self._function_name} with its arguments"
             raise LimitExceeded(what, size, limits.CALL_BYTES, "bytes", "Pass less data, or `load` it first.")
 
-    async def send(self, asker: Asker, seconds: float | None, permit: WritePermit | None = None) -> Reply:
-        """Send the pickled function and arguments to the primary, which runs the function. See `Asker.run_query`."""
+    async def send(
+        self, asker: QueryExecutor, seconds: float | None, permit: WritePermit | None = None
+    ) -> Reply:
+        """Send the pickled function and arguments to the primary, which runs the function.
+
+        See `QueryExecutor.run_query`.
+        """
         assert isinstance(asker, PrimaryAsker | SessionAsker), "only databases and sessions have `call`"
         left, statements = (
             resolve_timeout_seconds(seconds, asker.seconds, asker.config),

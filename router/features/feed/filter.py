@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raylite.policies.features.feed import casefold_table_name
 from raylite.router.features.feed.reader import Change
 
-NOW_CURSOR: Final = "now"
+END_OF_FEED_CURSOR: Final = "now"
 """The keyword that stands for the cursor at the end of the change feed, in the HTTP API and the CLI."""
 
 
@@ -26,10 +26,10 @@ class TableFilter:
 
     def __init__(self, tables: Iterable[str]) -> None:
         self._tables = {casefold_table_name(name) for name in tables}
-        self._held_back_change: Change | None = None
+        self._last_change_not_yet_returned: Change | None = None
         self.cursor = ""
 
-    def apply(self, changes: Iterable[Change]) -> list[Change]:
+    def filter_changes(self, changes: Iterable[Change]) -> list[Change]:
         """Return the changes that belong to the selected tables.
 
         The last such change is held back until it is known whether it ends its transaction.
@@ -37,14 +37,14 @@ class TableFilter:
         passed: list[Change] = []
         for change in changes:
             if self._is_selected(change):
-                if self._held_back_change is not None:
-                    passed.append(self._held_back_change)
-                    self.cursor = self._held_back_change.cursor
-                self._held_back_change = change
-            if change.ends_transaction and self._held_back_change is not None:
-                passed.append(replace(self._held_back_change, ends_transaction=True))
-                self._held_back_change = None
-            if self._held_back_change is None:
+                if self._last_change_not_yet_returned is not None:
+                    passed.append(self._last_change_not_yet_returned)
+                    self.cursor = self._last_change_not_yet_returned.cursor
+                self._last_change_not_yet_returned = change
+            if change.ends_transaction and self._last_change_not_yet_returned is not None:
+                passed.append(replace(self._last_change_not_yet_returned, ends_transaction=True))
+                self._last_change_not_yet_returned = None
+            if self._last_change_not_yet_returned is None:
                 self.cursor = change.cursor
         return passed
 

@@ -13,8 +13,8 @@ from raylite.policies import limits
 from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import ChangeCursorError, Corrupt, ParameterError, StatementError
 from raylite.policies.features.feed import (
+    ALL_CHANGES_CONSUMED,
     CHANGES_TABLE,
-    END_OF_RECORD_COUNT,
     FEED_TABLE_PREFIX,
     FeedCursor,
     FeedEntry,
@@ -26,19 +26,19 @@ from raylite.policies.features.feed import (
 )
 from raylite.policies.query import Answer, Mode, Statement, Value
 from raylite.policies.session import FIRST_PRIMARY
-from raylite.router.execution.askers import Asker
+from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.json_encoding import make_json_encodable
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.query.watch import wait_for_commit
 
-ValuesByName = dict[str, Value | list[str]]
+ValuesByColumnName = dict[str, Value | list[str]]
 ChangeOperation = Literal["insert", "update", "delete", "schema", "gap"]
 
-_POSITION_RANGE_QUERY: Final = Statement(
+_MIN_MAX_FEED_POSITION_QUERY: Final = Statement(
     f"SELECT (SELECT min(position) FROM {CHANGES_TABLE}), (SELECT max(position) FROM {CHANGES_TABLE})",
     is_own=True,
 )
-_PAGE_SQL: Final = f"""
+_SELECT_FEED_PAGE_SQL: Final = f"""
     WITH start(position) AS (SELECT coalesce(?1, (
         SELECT max(position) FROM {CHANGES_TABLE} WHERE position < coalesce((
             SELECT min(position) FROM {CHANGES_TABLE}
@@ -58,9 +58,9 @@ If the second parameter is true, the first row's body is left out.
 
 Without a position, the page starts at the last row of the oldest transaction, because its first rows are trimmed.
 """
-_ENTRIES_DECODER: Final = msgspec.msgpack.Decoder(list[FeedEntry])
-_TRIMMED_REASON: Final = "is too old: the changes after it were trimmed"
-_NOT_IN_HISTORY_REASON: Final = (
+_FEED_ENTRIES_DECODER: Final = msgspec.msgpack.Decoder(list[FeedEntry])
+_CURSOR_TOO_OLD_REASON: Final = "is too old: the changes after it were trimmed"
+_CURSOR_NOT_IN_HISTORY_REASON: Final = (
     "is not in the database's history, which was replaced by a restore or an import"
 )
 
@@ -85,8 +85,8 @@ class Change(msgspec.Struct, frozen=True):
 
     table: str
     op: ChangeOperation
-    old: ValuesByName | None
-    new: ValuesByName | None
+    old: ValuesByColumnName | None
+    new: ValuesByColumnName | None
     cursor: str
     ends_transaction: bool = False
     time_us: int = 0
@@ -98,7 +98,7 @@ class _FeedRow(NamedTuple):
     transaction_id: bytes
     time_us: int
     continues_in_next_row: int
-    body: bytes | None
+    encoded_changes: bytes | None
     ends_transaction: int
 
 
@@ -115,13 +115,15 @@ class FeedReader:
         served_by: The actor that served the last page.
     """
 
-    def __init__(self, asker: Asker, after: str | None, *, follow: bool, seconds: float | None) -> None:
+    def __init__(
+        self, asker: QueryExecutor, after: str | None, *, follow: bool, seconds: float | None
+    ) -> None:
         self._query_executor, self._waits_for_new_changes, self._timeout_seconds = asker, follow, seconds
-        self._history_id = initial_bookmark(asker.database_id).history
+        self._database_history_id = initial_bookmark(asker.database_id).history
         self._cursor = None if after is None else FeedCursor.parse(after)
-        if self._cursor is not None and self._cursor.history_id != self._history_id:
+        if self._cursor is not None and self._cursor.history_id != self._database_history_id:
             raise ChangeCursorError(str(after), f"belongs to another database than {asker.router.name!r}")
-        self._partial_record: list[bytes] = []
+        self._incomplete_record_parts: list[bytes] = []
         self._end_position = math.inf
         self._is_at_end = False
         self._bookmark = self.served_by = ""
@@ -144,10 +146,10 @@ class FeedReader:
         The list can be empty even if more pages follow.
         """
         cursor = self._cursor
-        start = (cursor.position, cursor.changes_consumed == END_OF_RECORD_COUNT) if cursor else (None, True)
-        page = Statement(_PAGE_SQL, start, is_own=True)
+        start = (cursor.position, cursor.changes_consumed == ALL_CHANGES_CONSUMED) if cursor else (None, True)
+        page = Statement(_SELECT_FEED_PAGE_SQL, start, is_own=True)
         while True:
-            answer = await self._query_feed_or_raise(_POSITION_RANGE_QUERY, page)
+            answer = await self._query_feed_or_raise(_MIN_MAX_FEED_POSITION_QUERY, page)
             oldest, newest = cast("tuple[int, int]", answer.results[0].rows[0])
             rows = [*map(_FeedRow._make, answer.results[1].rows)]
             if cursor is None or not (reason := _invalid_cursor_reason(cursor, rows, oldest)):
@@ -173,7 +175,7 @@ class FeedReader:
         if self._cursor is None:
             raise no_feed_error(self._query_executor)
         advice = "Enable the change feed again, take a new snapshot, and continue from its cursor."
-        raise ChangeCursorError(str(self._cursor), _NOT_IN_HISTORY_REASON, advice)
+        raise ChangeCursorError(str(self._cursor), _CURSOR_NOT_IN_HISTORY_REASON, advice)
 
     async def _wait_for_next_commit(self, until: float) -> bool:
         """Wait for a commit that may be newer than the last page that was read.
@@ -199,23 +201,23 @@ class FeedReader:
         The page starts at the row that the cursor points to.
         """
         changes: list[Change] = []
-        parts = [*self._partial_record]
+        parts = [*self._incomplete_record_parts]
         for row in rows:
-            if row.body:
-                parts.append(row.body)
+            if row.encoded_changes:
+                parts.append(row.encoded_changes)
             if parts and not row.continues_in_next_row:
                 skipped = self._cursor.changes_consumed if self._cursor and row is rows[0] else 0
                 changes += self._decode_record(b"".join(parts), row)[skipped:]
                 parts = []
         self._cursor = FeedCursor(
-            self._history_id, rows[-1].position, END_OF_RECORD_COUNT, rows[-1].transaction_id
+            self._database_history_id, rows[-1].position, ALL_CHANGES_CONSUMED, rows[-1].transaction_id
         )
-        self._partial_record = parts
+        self._incomplete_record_parts = parts
         return changes
 
     def _decode_record(self, record: bytes, row: _FeedRow) -> list[Change]:
         try:
-            found = [*_iterate_entry_changes(_ENTRIES_DECODER.decode(record))]
+            found = [*_changes_from_feed_entries(_FEED_ENTRIES_DECODER.decode(record))]
         except ValueError as error:
             where = f"position {row.position} of database {self._query_executor.router.name!r}"
             raise Corrupt("the change feed", where, str(error)) from error
@@ -223,14 +225,19 @@ class FeedReader:
         for count, (table, op, old, new, sql) in enumerate(found, 1):
             is_last = count == len(found)
             cursor = FeedCursor(
-                self._history_id, row.position, END_OF_RECORD_COUNT if is_last else count, row.transaction_id
+                self._database_history_id,
+                row.position,
+                ALL_CHANGES_CONSUMED if is_last else count,
+                row.transaction_id,
             )
             ends = is_last and bool(row.ends_transaction)
             changes.append(Change(table, op, old, new, str(cursor), ends, row.time_us, sql))
         return changes
 
 
-async def query_feed(asker: Asker, statements: Sequence[Statement], seconds: float | None) -> Answer | None:
+async def query_feed(
+    asker: QueryExecutor, statements: Sequence[Statement], seconds: float | None
+) -> Answer | None:
     """Run queries on the change feed's tables in one snapshot. Return None if the database has no feed."""
     try:
         return (await asker.run_query(Mode.BATCH, tuple(statements), seconds)).answer
@@ -240,14 +247,14 @@ async def query_feed(asker: Asker, statements: Sequence[Statement], seconds: flo
         raise
 
 
-def no_feed_error(asker: Asker) -> ParameterError:
+def no_feed_error(asker: QueryExecutor) -> ParameterError:
     """Return the error for a database whose feed was never enabled."""
     return ParameterError(
         f"database {asker.router.name!r} has no change feed", "Call `enable_changes()` for its tables first."
     )
 
 
-def table_definition_as_dict(table: FeedTable | None) -> ValuesByName | None:
+def table_definition_as_dict(table: FeedTable | None) -> ValuesByColumnName | None:
     """Convert the definition of a table in the change feed to a dict. Return None if there is no definition."""
     return None if table is None else msgspec.structs.asdict(table)
 
@@ -258,22 +265,26 @@ def _invalid_cursor_reason(cursor: FeedCursor, rows: Sequence[_FeedRow], oldest:
     `rows` are the feed's rows from the cursor's position on, and `oldest` is the oldest position that is kept.
     """
     if cursor.position < oldest:
-        return _TRIMMED_REASON
+        return _CURSOR_TOO_OLD_REASON
     if not rows or (rows[0].position, rows[0].transaction_id) != (cursor.position, cursor.transaction_id):
-        return _NOT_IN_HISTORY_REASON
-    return _TRIMMED_REASON if rows[0].body is None else ""
+        return _CURSOR_NOT_IN_HISTORY_REASON
+    return _CURSOR_TOO_OLD_REASON if rows[0].encoded_changes is None else ""
 
 
-def _iterate_entry_changes(
+def _changes_from_feed_entries(
     entries: Sequence[FeedEntry],
-) -> Iterator[tuple[str, ChangeOperation, ValuesByName | None, ValuesByName | None, str]]:
+) -> Iterator[tuple[str, ChangeOperation, ValuesByColumnName | None, ValuesByColumnName | None, str]]:
     table, columns = "", list[str]()
     for entry in entries:
         match entry:
             case RowChangeEntry(old, new):
                 op: ChangeOperation = "insert" if old is None else "delete" if new is None else "update"
-                before: ValuesByName | None = None if old is None else dict(zip(columns, old, strict=True))
-                after: ValuesByName | None = None if new is None else dict(zip(columns, new, strict=True))
+                before: ValuesByColumnName | None = (
+                    None if old is None else dict(zip(columns, old, strict=True))
+                )
+                after: ValuesByColumnName | None = (
+                    None if new is None else dict(zip(columns, new, strict=True))
+                )
                 yield table, op, before, after, ""
             case TableHeaderEntry():
                 table, columns = entry.table, entry.columns

@@ -11,7 +11,7 @@ from raylite.policies import limits
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.feed import ALTER_FEED_SQL, FeedSettings, FeedSettingsChange
 from raylite.policies.query import Mode, Statement
-from raylite.router.execution.askers import Asker
+from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.conversion import type_name
 from raylite.router.features.feed.snapshot import read_feed_state
 from raylite.router.query.write import WritePermit
@@ -37,7 +37,7 @@ class FeedInfo(msgspec.Struct, frozen=True):
     cursor: str | None
 
 
-async def read_feed_info(asker: Asker, seconds: float | None = None) -> FeedInfo:
+async def read_feed_info(asker: QueryExecutor, seconds: float | None = None) -> FeedInfo:
     """Read the change feed's settings, size and end cursor."""
     settings, cursor, size = await read_feed_state(asker, seconds) or (FeedSettings(), None, 0)
     tables = tuple(one.name for one in settings.tables)
@@ -45,7 +45,10 @@ async def read_feed_info(asker: Asker, seconds: float | None = None) -> FeedInfo
 
 
 async def alter_feed(
-    asker: Asker, alteration: FeedSettingsChange, seconds: float | None, permit: WritePermit | None = None
+    asker: QueryExecutor,
+    alteration: FeedSettingsChange,
+    seconds: float | None,
+    permit: WritePermit | None = None,
 ) -> None:
     """Change the feed's settings with an ordinary write."""
     statement = Statement(ALTER_FEED_SQL, (msgspec.json.encode(alteration).decode(),))
@@ -65,7 +68,7 @@ def validate_table_names(names: Sequence[object]) -> tuple[str, ...]:
     return tuple(map(str, names))
 
 
-def build_retention_alteration(keep_seconds: object, keep_bytes: object) -> FeedSettingsChange:
+def build_retention_change(keep_seconds: object, keep_bytes: object) -> FeedSettingsChange:
     """Build the `FeedSettingsChange` that sets the change feed's retention limits.
 
     Raise `ParameterError` if invalid.

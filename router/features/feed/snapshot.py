@@ -12,8 +12,8 @@ from raylite.policies import limits
 from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import ParameterError, StatementError, Unreachable
 from raylite.policies.features.feed import (
+    ALL_CHANGES_CONSUMED,
     CHANGES_TABLE,
-    END_OF_RECORD_COUNT,
     SETTINGS_TABLE,
     FeedCursor,
     FeedSettings,
@@ -21,12 +21,12 @@ from raylite.policies.features.feed import (
     casefold_table_name,
 )
 from raylite.policies.query import Statement, Value
-from raylite.router.execution.askers import Asker
+from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.background import run_read_only_coroutine
 from raylite.router.execution.cursors import AsyncRowStream, RowBatch, open_row_stream
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.router.execution.results import Row
-from raylite.router.features.feed.reader import ValuesByName, no_feed_error, query_feed
+from raylite.router.features.feed.reader import ValuesByColumnName, no_feed_error, query_feed
 
 _FEED_STATE_SQL: Final = f"""
     SELECT position, txn, (SELECT settings FROM {SETTINGS_TABLE}),
@@ -49,16 +49,16 @@ class FeedState(NamedTuple):
     size_bytes: int
 
 
-async def read_feed_state(asker: Asker, seconds: float | None) -> FeedState | None:
+async def read_feed_state(asker: QueryExecutor, seconds: float | None) -> FeedState | None:
     """Return the state of the feed, or None if it was never enabled."""
     answer = await query_feed(asker, [Statement(_FEED_STATE_SQL, is_own=True)], seconds)
     return None if answer is None else _parse_state_row(asker, answer.results[0].rows[0])
 
 
-def _parse_state_row(asker: Asker, row: Sequence[Value]) -> FeedState:
+def _parse_state_row(asker: QueryExecutor, row: Sequence[Value]) -> FeedState:
     position, transaction, settings, size = cast("tuple[int, bytes, str, int]", row)
     cursor = FeedCursor(
-        initial_bookmark(asker.database_id).history, position, END_OF_RECORD_COUNT, transaction
+        initial_bookmark(asker.database_id).history, position, ALL_CHANGES_CONSUMED, transaction
     )
     return FeedState(msgspec.json.decode(settings, type=FeedSettings), str(cursor), size)
 
@@ -77,7 +77,7 @@ class AsyncSnapshot(AsyncioIterator):
         self._stream, self._buffered_rows = stream, deque(first)
         self._tables, self._current_table_index = tables, -1
         self.cursor = cursor
-        self.tables: dict[str, ValuesByName] = {one.name: msgspec.structs.asdict(one) for one in tables}
+        self.tables: dict[str, ValuesByColumnName] = {one.name: msgspec.structs.asdict(one) for one in tables}
 
     def __repr__(self) -> str:
         return f"<snapshot of {', '.join(self.tables) or 'no tables'} at {self.cursor}>"
@@ -127,9 +127,12 @@ class Snapshot(BlockingIterator):
     """
 
     def __init__(self, inner: AsyncSnapshot, seconds: float) -> None:
-        self._async_snapshot, self._timeout_seconds = inner, seconds + limits.BLOCKING_CALL_GRACE_SECONDS
+        self._async_snapshot, self._timeout_seconds = (
+            inner,
+            seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS,
+        )
         self.cursor: str = inner.cursor
-        self.tables: dict[str, ValuesByName] = inner.tables
+        self.tables: dict[str, ValuesByColumnName] = inner.tables
 
     def __repr__(self) -> str:
         return repr(self._async_snapshot)
@@ -146,7 +149,7 @@ class Snapshot(BlockingIterator):
         run_read_only_coroutine(self._async_snapshot.close(), self._timeout_seconds)
 
 
-async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | None) -> AsyncSnapshot:
+async def take_snapshot(asker: QueryExecutor, names: Sequence[str], seconds: float | None) -> AsyncSnapshot:
     """Open a snapshot of the named tables, or of all tables of the feed. Retry if their schema changes meanwhile."""
     state = await read_feed_state(asker, seconds)
     for _ in range(_MAX_SNAPSHOT_ATTEMPTS):

@@ -8,9 +8,9 @@ from functools import partial
 from typing import NoReturn
 
 from raylite.policies.errors import NotAllowed, ParameterError
-from raylite.router.execution.askers import Asker
+from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.background import run_read_only_coroutine
-from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleConsumerWaiter
+from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, NextItemWaiter
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.features.feed.reader import Change, FeedReader
 
@@ -20,7 +20,7 @@ class _ChangeIteratorBase:
 
     def __init__(
         self,
-        asker: Asker,
+        asker: QueryExecutor,
         after: str | None = None,
         *,
         follow: bool = True,
@@ -35,14 +35,16 @@ class _ChangeIteratorBase:
         self._database_name = asker.router.name
         self._idle_timeout_seconds = math.inf if idle_timeout is None else idle_timeout
         self._buffered_changes: deque[Change] = deque()
-        self._waiter = SingleConsumerWaiter(
+        self._next_change_waiter = NextItemWaiter(
             "another thread or task is already waiting for this iterator's next change",
             "Call `changes()` once for each consumer.",
         )
         self.cursor = after
 
     def __repr__(self) -> str:
-        return f"<{'closed ' if self._waiter.is_closed else ''}change feed of {self._database_name}>"
+        return (
+            f"<{'closed ' if self._next_change_waiter.is_closed else ''}change feed of {self._database_name}>"
+        )
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
@@ -58,13 +60,13 @@ class _ChangeIteratorBase:
     async def _fill_buffer_if_empty(self, seconds: float) -> None:
         """If no change is buffered, read more from the feed. Wait at most `seconds`, or until `close` is called."""
         if not self._buffered_changes:
-            await self._waiter.wait(partial(self._read_into_buffer, seconds))
+            await self._next_change_waiter.wait(partial(self._read_into_buffer, seconds))
 
     async def _read_into_buffer(self, seconds: float) -> None:
         self._buffered_changes += await self._reader.read(seconds)
 
     def _take_buffered_change(self) -> Change | None:
-        if self._waiter.is_closed or not self._buffered_changes:
+        if self._next_change_waiter.is_closed or not self._buffered_changes:
             return None
         self.cursor = self._buffered_changes[0].cursor
         return self._buffered_changes.popleft()
@@ -81,7 +83,7 @@ class Changes(_ChangeIteratorBase, BlockingIterator):
     """
 
     def __next__(self) -> Change:
-        if not (self._buffered_changes or self._waiter.is_closed):
+        if not (self._buffered_changes or self._next_change_waiter.is_closed):
             run_read_only_coroutine(self._fill_buffer_if_empty(self._idle_timeout_seconds))
         if (change := self._take_buffered_change()) is None:
             raise StopIteration
@@ -89,7 +91,7 @@ class Changes(_ChangeIteratorBase, BlockingIterator):
 
     def close(self) -> None:
         """End the iteration, even if another thread is waiting for the next change. Safe to repeat."""
-        self._waiter.close()
+        self._next_change_waiter.close()
 
 
 class AsyncChanges(_ChangeIteratorBase, AsyncioIterator):
@@ -116,4 +118,4 @@ class AsyncChanges(_ChangeIteratorBase, AsyncioIterator):
 
     async def close(self) -> None:
         """End the iteration. See `Changes.close`."""
-        self._waiter.close()
+        self._next_change_waiter.close()

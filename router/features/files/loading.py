@@ -16,15 +16,15 @@ from raylite.policies.features.transfer import ImportCommitted, TransferFormat
 from raylite.policies.query import InternalSqlText, Mode
 from raylite.policies.session import FIRST_PRIMARY, begin
 from raylite.policies.sql.tokens import quote_identifier
-from raylite.router.execution.askers import PrimaryAsker, select
+from raylite.router.execution.askers import PrimaryAsker, run_internal_select
 from raylite.router.execution.cursors import open_row_stream
 from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
-from raylite.router.execution.session_order import session_of
+from raylite.router.execution.session_order import new_session_on_same_database
 from raylite.router.features.files.tables.batches import RowEncoder
 from raylite.router.features.files.tables.formats import Format, require_files_extra
-from raylite.router.features.files.tables.options import Loaded, ReadOptions
+from raylite.router.features.files.tables.options import Loaded, TableLoadOptions
 from raylite.router.features.files.tables.output import TableOutput
-from raylite.router.features.files.tables.target import COLUMNS_SQL, TargetTable, check_table_name
+from raylite.router.features.files.tables.target import DESCRIBE_COLUMNS_SQL, TargetTable, check_table_name
 from raylite.router.features.files.tables.upload import write_chunks, write_trailer
 from raylite.router.features.files.transfer.common import Exported, ProgressCallback, Step, run_on_thread
 from raylite.router.features.files.transfer.importing import Importer
@@ -35,7 +35,7 @@ async def load_table(
     asker: PrimaryAsker,
     table: str,
     source: object,
-    options: ReadOptions,
+    options: TableLoadOptions,
     progress: ProgressCallback | None,
     timeout: float | None,
 ) -> Loaded:
@@ -71,7 +71,7 @@ async def describe_table(asker: PrimaryAsker, table: str, seconds: float) -> Tar
     """Query a table's columns, and return them as a `TargetTable`. A table that does not exist has none."""
     check_table_name(table)
     timeout = min(max(seconds, 0.001), asker.seconds)
-    return TargetTable(table, await select(asker, COLUMNS_SQL, (table,), timeout))
+    return TargetTable(table, await run_internal_select(asker, DESCRIBE_COLUMNS_SQL, (table,), timeout))
 
 
 def build_load_result(
@@ -110,7 +110,7 @@ async def export_table(
     target = await describe_table(asker, tables[0], stop.seconds_left)
     if not target.columns:
         raise ParameterError(f"there is no table {target.table_name!r} to export")
-    session = session_of(asker, begin(FIRST_PRIMARY))
+    session = new_session_on_same_database(asker, begin(FIRST_PRIMARY))
     statement = build_validated_statement(
         Mode.RUN, InternalSqlText(f"SELECT * FROM {quote_identifier(target.table_name)}")
     )
@@ -126,7 +126,7 @@ async def export_table(
 
 def _write_upload_file(
     source: object,
-    options: ReadOptions,
+    options: TableLoadOptions,
     encoder: RowEncoder,
     upload: Path,
     stop: CancellationToken,
@@ -136,9 +136,9 @@ def _write_upload_file(
 
     Temporary files go into the same folder.
     """
-    from raylite.router.features.files.tables.sources import SourceReader  # noqa: PLC0415 - it needs the extra
+    from raylite.router.features.files.tables.sources import TableSourceReader  # noqa: PLC0415 - it needs the extra
 
-    reading = SourceReader(encoder.target_table, options, report)
+    reading = TableSourceReader(encoder.target_table, options, report)
     if isinstance(source, str | os.PathLike):
         name = os.fsdecode(source)
         path = ensure_regular_file(Path(name), upload.parent, stop, report)

@@ -20,16 +20,16 @@ from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.features.watch import results_digest
 from raylite.policies.query import Statement, Watch
 from raylite.policies.session import PRIMARY_ONLY_STATE
-from raylite.router.execution.askers import Asker, PrimaryAsker
+from raylite.router.execution.askers import PrimaryAsker, QueryExecutor
 from raylite.router.execution.background import run_read_only_coroutine
-from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleConsumerWaiter
+from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, NextItemWaiter
 from raylite.router.execution.json_encoding import make_json_encodable
 from raylite.router.execution.parameters import resolve_timeout_seconds
-from raylite.router.execution.results import Result, TimedAnswer, results_of
-from raylite.router.execution.session_order import SessionAsker, session_of
+from raylite.router.execution.results import Result, TimedResponse, results_from_response
+from raylite.router.execution.session_order import SessionAsker, new_session_on_same_database
 from raylite.router.query.watch import send_long_poll
 
-_SESSION_FUNCTION_PATTERN: Final = re.compile(r"last_insert_rowid|changes\W*\(", re.IGNORECASE)
+_LAST_ROWID_OR_CHANGES_PATTERN: Final = re.compile(r"last_insert_rowid|changes\W*\(", re.IGNORECASE)
 
 
 @make_json_encodable
@@ -77,12 +77,12 @@ class ResultPoller:
         self.session, self.last_result_digest = session, digest
         self._timeout_seconds, self._last_seen_bookmark = seconds, ""
         self._query = session.build_read_query(statement, seconds)
-        if not _SESSION_FUNCTION_PATTERN.search(
+        if not _LAST_ROWID_OR_CHANGES_PATTERN.search(
             statement.sql
         ):  # different counters would keep sessions from sharing runs
             self._query = replace(self._query, recalls=None)
 
-    async def wait_for_changed_result(self, idle_seconds: float) -> TimedAnswer | None:
+    async def wait_for_changed_result(self, idle_seconds: float) -> TimedResponse | None:
         """Wait for a result that differs from the last one passed to `mark_result_consumed`.
 
         Return None after `idle_seconds`.
@@ -106,7 +106,7 @@ class ResultPoller:
             )
             answer, attempts = await send_long_poll(session.router, query)
             if answer.results:
-                return TimedAnswer(answer, attempts, 1000 * (boottime() - began))
+                return TimedResponse(answer, attempts, 1000 * (boottime() - began))
             self._last_seen_bookmark = answer.seen
             if not after:
                 session.advance_bookmark(answer.bookmark)
@@ -117,7 +117,7 @@ class ResultPoller:
                     ""  # no run has seen the latest commit yet, so one last run decides
                 )
 
-    def mark_result_consumed(self, asked: TimedAnswer) -> str:
+    def mark_result_consumed(self, asked: TimedResponse) -> str:
         """Mark a result as delivered to the consumer, and return the result's bookmark. Any thread may call this."""
         answer = asked.answer
         self.session.advance_bookmark(answer.bookmark)
@@ -129,36 +129,36 @@ class _LiveQueryBase:
     """The state that `LiveQuery` and `AsyncLiveQuery` share."""
 
     def __init__(
-        self, asker: Asker, statement: Statement, seconds: float | None, idle_seconds: float | None
+        self, asker: QueryExecutor, statement: Statement, seconds: float | None, idle_seconds: float | None
     ) -> None:
         session = _session_for_live_query(asker)
         self._poller = ResultPoller(
             session, statement, resolve_timeout_seconds(seconds, session.seconds, asker.config)
         )
         self._sql, self._idle_timeout_seconds = statement.sql, _validate_idle_timeout(idle_seconds)
-        self._waiter = SingleConsumerWaiter(
+        self._next_result_waiter = NextItemWaiter(
             "another thread or task is already waiting for this live query",
             "Call `watch()` once for each consumer.",
         )
 
     def __repr__(self) -> str:
-        return f"<{'closed ' if self._waiter.is_closed else ''}live query {self._sql[:60]!r}>"
+        return f"<{'closed ' if self._next_result_waiter.is_closed else ''}live query {self._sql[:60]!r}>"
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
             "pickling a live query", "Pass the statement, and call `watch()` in the other process."
         )
 
-    async def _wait_for_next_result(self) -> TimedAnswer | None:
+    async def _wait_for_next_result(self) -> TimedResponse | None:
         """Return the next result, or None if the iterator was closed or the idle timeout has passed."""
-        return await self._waiter.wait(
+        return await self._next_result_waiter.wait(
             partial(self._poller.wait_for_changed_result, self._idle_timeout_seconds)
         )
 
-    def _consume_result(self, asked: TimedAnswer | None) -> LiveResult | None:
+    def _consume_result(self, asked: TimedResponse | None) -> LiveResult | None:
         if asked is None:
             return None
-        result = results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
+        result = results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
         return _live_result(result, self._poller.mark_result_consumed(asked))
 
 
@@ -177,7 +177,7 @@ class LiveQuery(_LiveQueryBase, BlockingIterator):
 
     def close(self) -> None:
         """End the iteration, even if another thread is waiting for the next result. Safe to repeat."""
-        self._waiter.close()
+        self._next_result_waiter.close()
 
 
 class AsyncLiveQuery(_LiveQueryBase, AsyncioIterator):
@@ -190,14 +190,14 @@ class AsyncLiveQuery(_LiveQueryBase, AsyncioIterator):
 
     async def close(self) -> None:
         """End the iteration, even if another task is waiting for the next result. Safe to repeat."""
-        self._waiter.close()
+        self._next_result_waiter.close()
 
 
-def _session_for_live_query(asker: Asker) -> SessionAsker:
+def _session_for_live_query(asker: QueryExecutor) -> SessionAsker:
     if isinstance(asker, SessionAsker):
         return asker
     if isinstance(asker, PrimaryAsker) and not asker.is_reading_past_state:
-        return session_of(asker, PRIMARY_ONLY_STATE)
+        return new_session_on_same_database(asker, PRIMARY_ONLY_STATE)
     raise NotAllowed(
         "watching a statement of a transaction or of a past state",
         "Prepare the statement on a database or a session.",

@@ -37,19 +37,19 @@ from raylite.policies.features.vectors import (
 from raylite.policies.query import Mode, Value
 from raylite.policies.session import FIRST_PRIMARY, begin
 from raylite.policies.sql.tokens import quote_identifier
-from raylite.router.execution.askers import PrimaryAsker, select
+from raylite.router.execution.askers import PrimaryAsker, run_internal_select
 from raylite.router.execution.parameters import (
     bind_statement,
     build_validated_statement,
     resolve_timeout_seconds,
 )
-from raylite.router.execution.session_order import session_of
+from raylite.router.execution.session_order import new_session_on_same_database
 from raylite.router.features.files.transfer.common import run_on_thread
 from raylite.router.features.vectors.search import check_metric, check_table_and_column_names
 
-_POLL_BACKOFF: Final = Backoff(0.005, 0.25)
+_INDEX_BUILD_POLL_BACKOFF: Final = Backoff(0.005, 0.25)
 _MIN_TIMEOUT_SECONDS: Final = 0.001
-_SAMPLE_BATCH_BYTES: Final = 1 << 20
+_TRAINING_SAMPLE_BATCH_BYTES: Final = 1 << 20
 _COLUMN_CHECK_SQL: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
     (SELECT name FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE),
     (SELECT count(*) FROM pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)
@@ -58,7 +58,7 @@ _COLUMN_CHECK_SQL: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t
 
 async def list_indexes(asker: PrimaryAsker, timeout: float | None) -> list[VectorIndex]:
     """Return the database's vector indexes. See `Database.vector_indexes`."""
-    [(listed,)] = await select(asker, "SELECT raylite_vector_indexes()", (), timeout)
+    [(listed,)] = await run_internal_select(asker, "SELECT raylite_vector_indexes()", (), timeout)
     return msgspec.json.decode(str(listed), type=list[VectorIndex])
 
 
@@ -95,7 +95,7 @@ async def create_index(
     request = VectorIndexRequest(table, column, metric, dimensions)
     if needs_training(0, rows, dimensions):
         request = await vectors.train_index_model(request, rows)
-    created = await vectors.submit_index_request(request)
+    created = await vectors.submit_build_or_drop_request(request)
     if created is None or created.problem:
         reason = created.problem if created else "the table or the index was dropped meanwhile"
         raise ParameterError(f"the vector index on {table}.{column} could not be built: {reason}")
@@ -108,7 +108,7 @@ async def drop_index(asker: PrimaryAsker, table: str, column: str, timeout: floa
     vectors = _VectorColumn(asker, table, column, timeout)
     if await vectors.find_index() is None:
         return False
-    await vectors.submit_index_request(VectorIndexRequest(table, column))
+    await vectors.submit_build_or_drop_request(VectorIndexRequest(table, column))
     return True
 
 
@@ -129,10 +129,15 @@ class _VectorColumn:
         config = asker.config
         self._timeout_seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)
         self._cancellation_token = CancellationToken(self._timeout_seconds)
-        self._primary_executor, self._session = asker, session_of(asker, begin(FIRST_PRIMARY))
+        self._primary_query_executor, self._session = (
+            asker,
+            new_session_on_same_database(asker, begin(FIRST_PRIMARY)),
+        )
         self._table, self._column = table, column
-        self._column_sql = f"t.{quote_identifier(column)}"
-        self._from_clause = f"FROM {quote_identifier(table)} AS t WHERE {self._column_sql} IS NOT NULL"
+        self._quoted_column_name = f"t.{quote_identifier(column)}"
+        self._from_clause = (
+            f"FROM {quote_identifier(table)} AS t WHERE {self._quoted_column_name} IS NOT NULL"
+        )
 
     async def check_column(self) -> None:
         """Raise `ParameterError` unless the column exists and can have a vector index."""
@@ -149,7 +154,10 @@ class _VectorColumn:
 
     async def first_vector_dimensions(self) -> int:
         """Return the number of dimensions of the column's first vector."""
-        first = f"SELECT length({self._column_sql}) {self._from_clause} AND typeof({self._column_sql}) = 'blob' LIMIT 1"
+        first = (
+            f"SELECT length({self._quoted_column_name}) {self._from_clause} AND "
+            f"typeof({self._quoted_column_name}) = 'blob' LIMIT 1"
+        )
         for (size,) in await self._select(first):
             return max(1, int(size) // VECTOR_ELEMENT_BYTES)
         raise ParameterError(
@@ -163,10 +171,10 @@ class _VectorColumn:
 
     async def check_vectors(self, dimensions: int) -> None:
         """Raise for the first value that is neither NULL nor a valid vector."""
-        described = f"t._rowid_, typeof({self._column_sql}), length({self._column_sql})"
+        described = f"t._rowid_, typeof({self._quoted_column_name}), length({self._quoted_column_name})"
         invalid = (
             f"SELECT {described} {self._from_clause} AND NOT "
-            f"{valid_vector_condition_sql(self._column_sql, dimensions)} LIMIT 1"
+            f"{valid_vector_condition_sql(self._quoted_column_name, dimensions)} LIMIT 1"
         )
         for rowid, kind, size in await self._select(invalid):
             problem = describe_invalid_vector(kind, size, dimensions)
@@ -179,15 +187,15 @@ class _VectorColumn:
         """Train an index model on a random sample of the column's vectors, and return `request` with that model."""
         import numpy as np  # noqa: PLC0415 - programs without vectors do not pay for these imports
 
-        from raylite.router.features.vectors.training import train  # noqa: PLC0415
+        from raylite.router.features.vectors.training import train_vec1_model  # noqa: PLC0415
 
         vector_bytes = VECTOR_ELEMENT_BYTES * request.dimensions
         size = min(limits.VECTOR_TRAINING_SAMPLE_ROWS, limits.VECTOR_TRAINING_SAMPLE_BYTES // vector_bytes)
         chosen = await self._select(f"SELECT t._rowid_ {self._from_clause} ORDER BY random() LIMIT ?", size)
-        rowids, step = [rowid for (rowid,) in chosen], _SAMPLE_BATCH_BYTES // vector_bytes
+        rowids, step = [rowid for (rowid,) in chosen], _TRAINING_SAMPLE_BATCH_BYTES // vector_bytes
         fetch = (
-            f"SELECT {self._column_sql} FROM json_each(?) AS j CROSS JOIN {quote_identifier(self._table)} AS t "
-            f"ON t._rowid_ = j.value WHERE {valid_vector_condition_sql(self._column_sql, request.dimensions)}"
+            f"SELECT {self._quoted_column_name} FROM json_each(?) AS j CROSS JOIN {quote_identifier(self._table)} AS t "
+            f"ON t._rowid_ = j.value WHERE {valid_vector_condition_sql(self._quoted_column_name, request.dimensions)}"
         )
         packed = bytearray()
         for start in range(0, len(rowids), step):
@@ -197,16 +205,16 @@ class _VectorColumn:
         if len(sample) < min(size, rows) // 2:  # most rows were deleted meanwhile
             return request
         return await run_on_thread(
-            partial(train, request, sample, rows, self._check_deadline), self._cancellation_token
+            partial(train_vec1_model, request, sample, rows, self._check_deadline), self._cancellation_token
         )
 
-    async def submit_index_request(self, request: VectorIndexRequest) -> VectorIndex | None:
+    async def submit_build_or_drop_request(self, request: VectorIndexRequest) -> VectorIndex | None:
         """Store a request to build or drop the index, wait until the primary has run it, and return the index."""
         values = msgspec.structs.astuple(request)
         insert = bind_statement(
             f"INSERT OR REPLACE INTO {INDEX_REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values
         )
-        await self._primary_executor.run_query(
+        await self._primary_query_executor.run_query(
             Mode.BATCH,
             (build_validated_statement(Mode.RUN, CREATE_REQUESTS_TABLE_SQL), insert),
             self._seconds_left(),
@@ -215,7 +223,7 @@ class _VectorColumn:
             return await self.wait_until_built()
         except Unavailable as error:
             reason = f"the primary has accepted the change of the vector index, but not finished it: {error.summary}"
-            raise OutcomeUnknown(self._primary_executor.router.name, reason) from error
+            raise OutcomeUnknown(self._primary_query_executor.router.name, reason) from error
 
     async def wait_until_built(self) -> VectorIndex | None:
         """Wait until no build of the column's vector index is in progress. Return the index, or None."""
@@ -223,13 +231,15 @@ class _VectorColumn:
             index = await self.find_index()
             if index is None or not index.building:
                 break
-            await asyncio.sleep(_POLL_BACKOFF.delay_seconds(attempt, machine.current_machine.random()))
+            await asyncio.sleep(
+                _INDEX_BUILD_POLL_BACKOFF.delay_seconds(attempt, machine.current_machine.random())
+            )
         return index
 
     async def find_index(self) -> VectorIndex | None:
         """Return the column's vector index, or None if it has none."""
         key = casefold_table_name(self._table), casefold_table_name(self._column)
-        found = await list_indexes(self._primary_executor, self._seconds_left())
+        found = await list_indexes(self._primary_query_executor, self._seconds_left())
         return next(
             (
                 one
@@ -240,7 +250,7 @@ class _VectorColumn:
         )
 
     async def _select(self, sql: str, *params: Value) -> list[tuple[Any, ...]]:
-        return await select(self._session, sql, params, self._seconds_left())
+        return await run_internal_select(self._session, sql, params, self._seconds_left())
 
     def _seconds_left(self) -> float:
         self._check_deadline()

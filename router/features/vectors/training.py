@@ -27,10 +27,10 @@ _QUANTIZER_TARGET_RECALL: Final = 0.992
 
 The rest of the loss that `_TARGET_RECALL` permits comes from scanning fewer buckets.
 """
-_OVERSAMPLING_CHOICES: Final = [round(MIN_OVERSAMPLING * 2 ** (one / 2)) for one in range(11)]
+_OVERSAMPLING_FACTORS_TO_TRY: Final = [round(MIN_OVERSAMPLING * 2 ** (one / 2)) for one in range(11)]
 _MAX_HELD_OUT_QUERIES: Final = 500
-_QUERIES_PER_BATCH: Final = 50
-_DIMENSIONS_PER_CODE_BYTE: Final = 8
+_QUERY_VECTORS_PER_BATCH: Final = 50
+_DIMENSIONS_PER_QUANTIZED_BYTE: Final = 8
 _MIN_ROWS_PER_BUCKET: Final = 32
 _MAX_THREADS: Final = 8
 
@@ -41,7 +41,7 @@ def check_vec1_available() -> None:
         raise NotAllowed("creating a vector index without vec1", "Install a wheel of APSW from PyPI.")
 
 
-def train(
+def train_vec1_model(
     request: VectorIndexRequest, sample: NDArray[np.float32], rows: int, check: Callable[[], None]
 ) -> VectorIndexRequest:
     """Train a vec1 model on a sample, and return the request with the model and tuned search settings. Blocks.
@@ -82,11 +82,11 @@ def train(
             trial = _RecallEvaluator(
                 connection, queries, _exact_neighbours(queries, vectors, k, request.metric), k, check
             )
-            oversampling = _smallest_sufficient_choice(
-                _OVERSAMPLING_CHOICES,
+            oversampling = _smallest_value_satisfying(
+                _OVERSAMPLING_FACTORS_TO_TRY,
                 lambda one: trial.measure_recall(buckets, one) >= _QUANTIZER_TARGET_RECALL,
             )
-            probes = _smallest_sufficient_choice(
+            probes = _smallest_value_satisfying(
                 range(1, buckets + 1), lambda one: trial.measure_recall(one, oversampling) >= _TARGET_RECALL
             )
             recall = round(trial.measure_recall(probes, oversampling), 3)
@@ -101,13 +101,15 @@ def train(
 def _compressed_vector_bytes(dimensions: int) -> int:
     """Return the size of a compressed vector. Every byte must encode at least one element."""
     codes = range(
-        max(limits.MIN_VECTOR_DIMENSIONS_FOR_TRAINING, min(dimensions // _DIMENSIONS_PER_CODE_BYTE, 256)),
+        max(
+            limits.MIN_VECTOR_DIMENSIONS_FOR_TRAINING, min(dimensions // _DIMENSIONS_PER_QUANTIZED_BYTE, 256)
+        ),
         dimensions + 1,
     )
     return next(one for one in codes if (one - 1) * -(-dimensions // one) < dimensions)
 
 
-def _smallest_sufficient_choice(choices: Sequence[int], suffices: Callable[[int], bool]) -> int:
+def _smallest_value_satisfying(choices: Sequence[int], suffices: Callable[[int], bool]) -> int:
     """Binary-search `choices` for the smallest one for which `suffices` is true. Default to the largest."""
     return choices[bisect_left(choices, True, hi=len(choices) - 1, key=suffices)]
 
@@ -125,8 +127,8 @@ def _exact_neighbours(
         queries, vectors = queries - centre, vectors - centre
         offsets = np.einsum("ij,ij->i", vectors, vectors) / 2
     found: list[set[int]] = []
-    for start in range(0, len(queries), _QUERIES_PER_BATCH):
-        for scores in offsets - queries[start : start + _QUERIES_PER_BATCH] @ vectors.T:
+    for start in range(0, len(queries), _QUERY_VECTORS_PER_BATCH):
+        for scores in offsets - queries[start : start + _QUERY_VECTORS_PER_BATCH] @ vectors.T:
             found.append(
                 set(np.flatnonzero(scores <= np.partition(scores, k - 1)[k - 1])[: 100 * k].tolist())
             )
@@ -144,7 +146,7 @@ class _RecallEvaluator:
         k: int,
         check: Callable[[], None],
     ) -> None:
-        self._connection, self._k, self._raise_if_stopped = connection, k, check
+        self._connection, self._neighbour_count, self._raise_if_stopped = connection, k, check
         self._queries_with_neighbours = [
             (query.tobytes(), rowids) for query, rowids in zip(queries, nearest, strict=True)
         ]
@@ -155,10 +157,12 @@ class _RecallEvaluator:
         All candidates count, because reranking them loses no true neighbour.
         """
         self._raise_if_stopped()
-        settings, found = f"{{k:{oversampling * self._k},nprobe:{probes}}}", 0
+        settings, found = f"{{k:{oversampling * self._neighbour_count},nprobe:{probes}}}", 0
         for query, nearest in self._queries_with_neighbours:
             candidates = self._connection.execute(
                 "SELECT json_group_array(rowid) FROM sample(?, ?)", (query, settings)
             )
-            found += min(self._k, len(nearest.intersection(msgspec.json.decode(candidates.get))))
-        return found / (self._k * len(self._queries_with_neighbours))
+            found += min(
+                self._neighbour_count, len(nearest.intersection(msgspec.json.decode(candidates.get)))
+            )
+        return found / (self._neighbour_count * len(self._queries_with_neighbours))

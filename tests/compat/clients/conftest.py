@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 import raylite
-from raylite.actors.cluster.gateways import Listen
+from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.policies.tokens import Scope
 from raylite.router.execution.background import background
 from raylite.router.gateway import gateway, tokens
@@ -71,7 +71,7 @@ def gateways(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateways]:
         undo.callback(raylite.shutdown)
         ports = {region: free_port() for region in REGIONS}
         for region, port in ports.items():
-            background.run(gateway.ensure_gateways_running(Listen("127.0.0.1", port, region)))
+            background.run(gateway.ensure_gateways_running(GatewayOptions("127.0.0.1", port, region)))
         _, token = background.run(tokens.create("clients", Scope.ADMIN))
         raylite.connect("shop", create=True).exec("SELECT 1")
         yield Gateways(ports, token, "shop", directory)

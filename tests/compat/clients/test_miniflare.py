@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.compat.clients.conftest import HERE, Gateways, free_port, node
 
-from raylite.actors.cluster.gateways import Listen
+from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.policies.bookmark import Bookmark
 from raylite.router.execution.background import background
 from raylite.router.gateway import gateway
@@ -18,7 +18,7 @@ from raylite.router.gateway import gateway
 @pytest.fixture
 def url(gateways: Gateways) -> Iterator[str]:
     """Of a database, without a token."""
-    listen = Listen("127.0.0.1", free_port(), "apac", insecure=True)
+    listen = GatewayOptions("127.0.0.1", free_port(), "apac", insecure=True)
     (base,) = background.run(gateway.ensure_gateways_running(listen))
     yield f"{base}/d1/{gateways.database}"
     background.run(gateway.stop_gateways(listen.port))

@@ -17,7 +17,7 @@ import raylite
 from raylite.actors.ports.listing import fetch_database_page
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.ui.monitor import SystemMonitor
-from raylite.router.cli.ui.serving import application
+from raylite.router.cli.ui.serving import build_asgi_app
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
 
@@ -53,7 +53,7 @@ def address():
                 fetch_database_page(process.peers.call, pattern, after=after, limit=limit)
             ),
         )
-        server = uvicorn.Server(uvicorn.Config(application(monitor, "key"), log_level="warning"))
+        server = uvicorn.Server(uvicorn.Config(build_asgi_app(monitor, "key"), log_level="warning"))
         listener = socket.create_server(("127.0.0.1", 0))
 
         async def serve():

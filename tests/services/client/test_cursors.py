@@ -176,7 +176,7 @@ def test_rows_arrive_while_the_statement_runs_and_close_stops_it(
 
 def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
     cursor = connection.execute(STALLING)
-    cursor._remaining_batches._batch_timeout_seconds = 0.05  # type: ignore[union-attr]
+    cursor._server_cursor_reader._batch_timeout_seconds = 0.05  # type: ignore[union-attr]
     with pytest.raises(dbapi.DataError, match="next rows"):
         cursor.fetchall()
 
@@ -211,10 +211,10 @@ def test_open_cursor_prevents_hibernation_and_moves(served: PythonSystem, databa
     primary: Primary = service(served)
     with database.prepare(ALL).stream() as stream:
         eventually(lambda: not cursors(served).running_queries and sent(served, FetchCursor))
-        assert primary.idleness.idle_seconds == 0
+        assert primary.idle_timer.idle_seconds == 0
         assert not served.run(partial(primary.drain, 5.0))
         assert [*stream.rows()] == EXPECTED
-    eventually(lambda: primary.idleness.idle_seconds > 0)
+    eventually(lambda: primary.idle_timer.idle_seconds > 0)
 
 
 def test_forgotten_cursor_is_closed(served: PythonSystem, connection: dbapi.Connection) -> None:
@@ -375,7 +375,7 @@ def test_later_batches_are_counted(served: PythonSystem, database: Database) -> 
 def test_restart_raises_instead_of_ending_the_result(
     served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "CURSOR_RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "CURSOR_RECONNECT_TIMEOUT_SECONDS", 0.0)
     with closing(dbapi.connect(database, consistency="first-primary")) as connection:
         connection.execute("SELECT 1")
 

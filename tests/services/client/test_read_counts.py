@@ -8,12 +8,12 @@ from raylite.actors.replica.in_process import InProcessReplica
 
 
 def test_in_process_reads_count_as_queries_of_the_replica(monkeypatch):
-    find = InProcessReplica.find
+    find = InProcessReplica.find_live_replica
 
     def find_in_local_system(place, config):
         return find(Path(*(part for part in place.parts if part != "elsewhere")), config)
 
-    monkeypatch.setattr(InProcessReplica, "find", find_in_local_system)
+    monkeypatch.setattr(InProcessReplica, "find_live_replica", find_in_local_system)
     with raylite.local(settings={"placement": "dedicated"}):
         db = raylite.connect("shop", create=True)
         db.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")

@@ -120,13 +120,13 @@ def test_list_of_databases(db):
 def test_host_has_memory_for_a_batch_that_ends_with_the_largest_row():
     stopped = []
     deadline = SimpleNamespace(stop_error=None, is_running=True, interrupt=stopped.append)
-    results = SimpleNamespace(rows=2, bytes=limits.CURSOR_BATCH_BYTES + limits.ROW_BYTES)
+    results = SimpleNamespace(rows=2, used_bytes=limits.CURSOR_BATCH_BYTES + limits.ROW_BYTES)
     with (
         closing(SharedMemoryBudget(raylite.Config(**LOWEST))) as memory,
         memory.track_usage(SimpleNamespace(deadline=deadline, result_limits=results)),
     ):
-        memory.check()
+        memory.stop_query_if_over_budget()
         assert not stopped
-        results.bytes *= 2
-        memory.check()
+        results.used_bytes *= 2
+        memory.stop_query_if_over_budget()
         assert stopped

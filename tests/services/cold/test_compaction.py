@@ -207,7 +207,7 @@ def test_a_follower_that_does_not_see_the_store_keeps_everything(tmp_path: Path)
         system.start_primary()
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         place = await write(system, 1)
-        (system.cold / marker.FIRST_MARKER_NAME).unlink()
+        (system.cold / marker.FIRST_OWNER_MARKER_NAME).unlink()
         member: Member = system.members.current[0]
         with pytest.raises(
             Unreachable, match="marker file that identifies raylite's cold storage was not found"

@@ -81,7 +81,7 @@ def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, 
         if call == broken:
             raise Unreachable("the store", "it is down")
 
-    monkeypatch.setattr(final_upload, "FIRST_UPLOAD_TIMEOUT_SECONDS", 1.0)
+    monkeypatch.setattr(final_upload, "PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS", 1.0)
     report = upload(tmp_path, fail, closing=True)
     assert report.outcome is UploadOutcome.FAILED
     assert f"{broken[0]} (the store: it is down)" in str(report)
@@ -89,8 +89,8 @@ def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, 
 
 
 def test_shutdown_completes_and_warns_when_the_upload_times_out(monkeypatch):
-    monkeypatch.setattr(final_upload, "TOTAL_TIMEOUT_SECONDS", 0.0)
-    embedded = SimpleNamespace(_embedded_node_cluster_file=ClusterFile("nowhere", "", ()), is_connected=True)
+    monkeypatch.setattr(final_upload, "UPLOAD_SUBPROCESS_TIMEOUT_SECONDS", 0.0)
+    embedded = SimpleNamespace(_embedded_node_join_info=ClusterFile("nowhere", "", ()), is_connected=True)
     monkeypatch.setattr(
         process.backend, "flush_to_cold_storage", lambda: RayConnection.flush_to_cold_storage(embedded)
     )

@@ -174,7 +174,7 @@ def test_a_clone_that_nobody_takes_goes_after_a_while(
         if taken:
             await asyncio.sleep(1.2)
             await system.end("primary:copy")
-            DatabaseFileGeneration.remove_unused_seeded_directory(place)
+            DatabaseFileGeneration.remove_unused_prepopulated_dir(place)
             assert place.exists()
 
     run(tmp_path, case)

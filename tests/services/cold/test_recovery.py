@@ -18,7 +18,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.names import snapshot_folder
-from raylite.actors.cold.recovery import recovered_log_base
+from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.primary import Primary
@@ -73,7 +73,7 @@ class WholeSystem(LocalSystem):
         self.start_registry()
 
     def _base(self, members: Members) -> LogBase | None:
-        return recovered_log_base(self.record.rebuilt, members) if self.record.rebuilt else None
+        return log_start_after_recovery(self.record.rebuilt, members) if self.record.rebuilt else None
 
     def start_registry(self) -> Registry:
         config = PrimaryConfig(self.database_id, REGISTRY_DATABASE, self.members, "enam", "registry")
@@ -124,7 +124,7 @@ class WholeSystem(LocalSystem):
 
 
 async def has_begun(archiving: ArchiveManager) -> bool:
-    return not archiving.snapshot_state().failure_reason
+    return not archiving.upload_state().failure_reason
 
 
 def first(tmp_path: Path) -> WholeSystem:

@@ -86,7 +86,7 @@ def test_filter_takes_positional_and_named_parameters(indexed):
         assert ids(indexed.vector_search("docs", "e", QUERY, where=where, params=params)) == best
 
 
-def test_replicas_transactions_and_isolated_readers_search(indexed):
+def test_replicas_transactions_and_subprocess_readers_search(indexed):
     session = indexed.with_session("first-primary")
     for _ in range(2):
         check(session)

@@ -33,7 +33,7 @@ async def hosted(path):
     await host.assign(HostAssignments(1, tuple(configs)))
 
     async def query(name, sql):
-        guest = host.guests.find_running_service(f"primary:{name}")
+        guest = host.guests.find_running_guest(f"primary:{name}")
         system.surroundings.services[guest.name] = guest
         try:
             return await system.query(guest.name, sql, database_id=name * 16, seconds=60.0)
@@ -81,8 +81,8 @@ def test_busiest_guests_are_limited_and_filtered(tmp_path, monkeypatch):
             for name in "bbbca":
                 await query(name, "SELECT 1")
             await query("c", "SELECT 1")
-            assert [one.actor for one in await host.busiest_actor_statuses("", ())] == ["primary:b"]
-            assert [one.actor for one in await host.busiest_actor_statuses("[^b]", ("a",))] == [
+            assert [one.actor for one in await host.busiest_guest_statuses("", ())] == ["primary:b"]
+            assert [one.actor for one in await host.busiest_guest_statuses("[^b]", ("a",))] == [
                 "primary:c",
                 "primary:a",
             ]

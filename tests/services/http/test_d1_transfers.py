@@ -446,7 +446,13 @@ def test_a_transfer_leaves_one_line_at_its_end_and_one_for_each_refusal(
         ("ada", "export", "shop"), ("ada", "import", "shop"), ("ada", "import", "shop"),
         ("", "export", "shop"), ("", "import", "shop"),
     ]  # fmt: skip
-    assert [one["outcome"] == log.AUDIT_OUTCOME_DONE for one in lines] == [True, True, False, False, False]
+    assert [one["outcome"] == log.AUDIT_OUTCOME_SUCCEEDED for one in lines] == [
+        True,
+        True,
+        False,
+        False,
+        False,
+    ]
     assert "already exists" in lines[2]["outcome"]
     assert "secret" not in caplog.text
 

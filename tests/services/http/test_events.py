@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 import pytest
 from tests.services.d1_client import OneToken, served
 
-from raylite.actors.scheduler.isolated import IsolatedReader
+from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.policies import limits
 from raylite.policies.tokens import Scope
 from raylite.router.http.gate import AdmissionMiddleware
@@ -163,14 +163,14 @@ def test_change_feed_filters_tables_and_resumes(tmp_path):
     served(tmp_path, case)
 
 
-def test_streams_of_a_read_token_run_isolated_and_end_with_the_token(tmp_path, monkeypatch):
-    token, execute, isolated = OneToken(Scope.WRITE), IsolatedReader.execute, []
+def test_streams_of_a_read_token_run_in_a_subprocess_and_end_with_the_token(tmp_path, monkeypatch):
+    token, execute, isolated = OneToken(Scope.WRITE), SubprocessReader.execute, []
 
     def record(self, query, *arguments, **options):
         isolated.append(query.statements[0].sql)
         return execute(self, query, *arguments, **options)
 
-    monkeypatch.setattr(IsolatedReader, "execute", record)
+    monkeypatch.setattr(SubprocessReader, "execute", record)
 
     async def case(client):
         db = await shop(client)

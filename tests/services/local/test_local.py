@@ -193,7 +193,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
             found = await fork.prepare("SELECT count(*) AS n FROM t").first("n", timeout=10.0)
             assert found == number + 1
 
-    monkeypatch.setattr(DatabaseFileGeneration, "seed_directory", refuse)
+    monkeypatch.setattr(DatabaseFileGeneration, "prepopulate_directory", refuse)
     run(tmp_path, case)
 
 

@@ -12,7 +12,7 @@ import pytest
 from tests.services.local_system import LocalSystem
 
 from raylite.actors.core.chunk import decode_header
-from raylite.actors.core.entry_writer import EntryWriter, WalChunk
+from raylite.actors.core.entry_writer import LogEntryWriter, WalChunk
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.follower.journal import Journal
 from raylite.actors.primary.outbox import PeerOutbox
@@ -122,7 +122,7 @@ def test_stop_during_start_waits_and_leaves_no_file_open(tmp_path, monkeypatch, 
 def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
     pause = Pause(monkeypatch, WalChunk, "read_and_encode")
     start = initial_bookmark("shop")
-    made = EntryWriter(1, start, 0, lambda: 0).create_empty_entry()
+    made = LogEntryWriter(1, start, 0, lambda: 0).create_empty_entry()
     made = msgspec.structs.replace(
         made, data_source=WalChunk(decode_header(made.data_source)[0], (), (), bytes)
     )

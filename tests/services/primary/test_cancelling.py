@@ -127,13 +127,13 @@ def test_a_long_query_ends_when_its_caller_has_gone(tmp_path: Path, sql: str, sh
 
 def test_no_read_over_http_runs_on_the_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some steps of SQLite's take for ever, and nothing interrupts them: `instr` of long texts."""
-    runs, texts = PrimaryFile.run, list[str]()
+    runs, texts = PrimaryFile.run_query, list[str]()
 
     def noted(self: PrimaryFile, query: Query, *options: Any) -> JobResult:
         texts.extend([one.sql for one in query.statements])
         return runs(self, query, *options)
 
-    monkeypatch.setattr(PrimaryFile, "run", noted)
+    monkeypatch.setattr(PrimaryFile, "run_query", noted)
 
     async def scenario(system: LocalSystem, _: AsyncDatabase) -> None:
         driver = Driver(system)

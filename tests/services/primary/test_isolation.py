@@ -68,7 +68,7 @@ async def tenants(
         "for_dedicated_actor",
         lambda *_: ProcessContext(None, resources, FunctionProcessPool(config, 1)),
     )
-    patch.setattr(ProcessContext, "release", lambda hosting: hosting.functions.stop())
+    patch.setattr(ProcessContext, "stop_unless_shared", lambda hosting: hosting.function_process_pool.stop())
     try:
         async with asyncio.timeout(120):
             await system.start()
@@ -145,7 +145,7 @@ def test_neighbour_is_served_while_slow_reads_hold_every_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared, "MAX_HOST_LONG_READS", 2)
-    monkeypatch.setattr(shared, "LONG_READ_FAIRNESS_THRESHOLD", 1)
+    monkeypatch.setattr(shared, "LONG_READS_UNTIL_ONE_PER_DATABASE", 1)
     monkeypatch.setattr("raylite.actors.scheduler.thread_pool.MAX_CONCURRENT_FAST_JOBS", 1)
 
     async def main() -> None:
@@ -193,7 +193,7 @@ def test_write_that_lacked_memory_beside_another_query_runs_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     retries: list[bool] = []
-    monkeypatch.setattr(memory.SharedMemoryBudget, "check", lambda _: None)
+    monkeypatch.setattr(memory.SharedMemoryBudget, "stop_query_if_over_budget", lambda _: None)
 
     def relieve(*_: object) -> None:
         retries.append(True)
@@ -218,7 +218,7 @@ def test_write_that_lacked_memory_beside_another_query_runs_again(
 def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pressure_bytes: int, expected: type[Exception]
 ) -> None:
-    monkeypatch.setattr(memory.SharedMemoryBudget, "check", lambda _: None)
+    monkeypatch.setattr(memory.SharedMemoryBudget, "stop_query_if_over_budget", lambda _: None)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
@@ -270,7 +270,7 @@ def test_shared_child_keeps_no_file_between_queries(tmp_path: Path, monkeypatch:
             for primary in (host.shop, host.blog):
                 found = await host.run(primary, "SELECT a FROM t", only_reads=True)
                 assert found.results[0].rows == [(primary.config.database,)]
-            [pid] = [one.pid for one in host.resources.isolated_readers if one.pid]
+            [pid] = [one.pid for one in host.resources.subprocess_readers if one.pid]
             assert not open_files(tmp_path, pid)
             assert not has_numpy(pid)
 
@@ -280,7 +280,7 @@ def test_shared_child_keeps_no_file_between_queries(tmp_path: Path, monkeypatch:
 def test_idle_database_releases_connections_and_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared, "IDLE_SECONDS", 0.02)
+    monkeypatch.setattr(shared, "IDLE_CACHE_RELEASE_SECONDS", 0.02)
     monkeypatch.setattr("raylite.actors.scheduler.thread_pool.THREAD_IDLE_SECONDS", 0.02)
 
     async def main() -> None:

@@ -13,7 +13,7 @@ from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.query import Value
 from raylite.router.client.sync import Database
 from raylite.router.ray_data.dataset import rows_to_arrow_table
-from raylite.router.ray_data.partitions import Column, ColumnKind, ReadPlan, plan, read_partition
+from raylite.router.ray_data.partitions import Column, ColumnKind, PartitionedReadPlan, plan, read_partition
 
 REGIONS = ("weur", "apac")
 
@@ -33,7 +33,7 @@ def shop(kept: PythonSystem) -> Iterator[Database]:
     kept.empty()
 
 
-def rows_of(made: ReadPlan, system: PythonSystem) -> list[list[Value]]:
+def rows_of(made: PartitionedReadPlan, system: PythonSystem) -> list[list[Value]]:
     return [
         row for part in made.partitions for row in read_partition(made, part, system.database(part.region))[1:]
     ]  # fmt: skip

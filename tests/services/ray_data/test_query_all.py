@@ -174,7 +174,7 @@ def test_reads_go_to_the_primary_and_are_retried(monkeypatch):
 
 
 def test_blocks_are_bounded(monkeypatch):
-    monkeypatch.setattr(fan_out, "CHUNK_BYTES", 1000)
+    monkeypatch.setattr(fan_out, "MAX_RESULT_CHUNK_BYTES", 1000)
     sql = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 50) SELECT i, zeroblob(100) FROM n"
     found = raylite.query_all("tenant-[ab]", sql, parallelism=1)
     assert max(map(len, found.blocks)) < 10

@@ -112,7 +112,7 @@ def test_who_waits_long_to_be_woken_is_told_so_and_can_ask_again(
         *others, last = await create_many(world)
         world.cluster.up.clear()
         await asyncio.gather(*(world.now.wake(name) for name in others[: at_once(world)]))
-        monkeypatch.setattr(waking, "_WAKE_WAIT_SECONDS", 0.2)
+        monkeypatch.setattr(waking, "_DATABASE_WAKE_TIMEOUT_SECONDS", 0.2)
         with pytest.raises(Unreachable, match="the database is waking"):
             await world.now.wake(last)
         monkeypatch.undo()
@@ -316,7 +316,7 @@ def test_without_a_time_a_primary_never_asks_for_rest(
 def test_primary_with_an_open_export_is_not_idle(tmp_path):
     async def case(system):
         await system.query(PRIMARY, "SELECT 1")
-        idleness = system.surroundings.services[PRIMARY].idleness
+        idleness = system.surroundings.services[PRIMARY].idle_timer
         opened = await system.ask(PRIMARY, OpenExport(system.database_id, "", 30.0))
         assert idleness.idle_seconds == 0
         await system.ask(PRIMARY, CloseTransfer(opened.transfer_id))

@@ -82,7 +82,7 @@ class World:
 
     async def survey(self) -> None:
         """Have the registry notice a change of nodes."""
-        await self.now._node_surveyor.nodes_for_actors()
+        await self.now._node_surveyor.nodes_eligible_for_actors()
 
     def starts(self, replica: str) -> int:
         return [one[:2] for one in self.cluster.done].count(("replica", replica))
@@ -179,8 +179,10 @@ def test_a_follower_is_told_to_let_go_only_of_databases_that_others_hold(tmp_pat
         entry = await world.now.create("a", "weur", "enam", "auto")
         assert entry.members is not None
         for member in entry.members.current:
-            assert await world.now.former_memberships(member.follower, [entry.database_id]) == ()
-        assert await world.now.former_memberships("follower:77", [entry.database_id]) == (entry.database_id,)
+            assert await world.now.find_former_memberships(member.follower, [entry.database_id]) == ()
+        assert await world.now.find_former_memberships("follower:77", [entry.database_id]) == (
+            entry.database_id,
+        )
 
     run(tmp_path, case)
 

@@ -18,7 +18,7 @@ from raylite.policies import limits
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FOLLOWER_REJOIN_DELAY_SECONDS", 0.2)
-    monkeypatch.setattr(limits, "MEMBER_LOOKUP_DELAY_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "MEMBERSHIP_LOOKUP_DELAY_SECONDS", 0.2)
 
 
 def run(directory: Path, case: Callable[[LocalSystem, Primary], Awaitable[None]]) -> None:

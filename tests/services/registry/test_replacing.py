@@ -26,7 +26,7 @@ Case = Callable[[LocalSystem, Primary], Awaitable[None]]
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FOLLOWER_GONE_SECONDS", 0.5)
     monkeypatch.setattr(limits, "FOLLOWER_REJOIN_DELAY_SECONDS", 0.2)
-    monkeypatch.setattr(limits, "MEMBER_LOOKUP_DELAY_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "MEMBERSHIP_LOOKUP_DELAY_SECONDS", 0.2)
 
 
 @pytest.fixture
@@ -140,7 +140,7 @@ def test_the_next_primary_goes_on_where_a_change_was_cut_off(tmp_path: Path) -> 
             assert primary.replicator is not None
             leader = primary.replicator.core.leader
             return leader is not None and any(
-                one.member is not None and one.member.follower == "follower:5"
+                one.follower_member is not None and one.follower_member.follower == "follower:5"
                 for one in leader.peers.values()
             )
 
@@ -190,7 +190,9 @@ def test_without_a_quorum_nobody_is_asked_to_join(
         assert primary.replicator is not None
         leader = primary.replicator.core.leader
         assert leader is not None
-        assert {one.member.follower for one in leader.peers.values() if one.member} == names(primary)
+        assert {
+            one.follower_member.follower for one in leader.peers.values() if one.follower_member
+        } == names(primary)
 
     run(tmp_path, case)
 

@@ -160,7 +160,7 @@ class Recovered:
         positions = [chunk.position for chunk in self.chunks]
         self.chunks = self.chunks[positions.index(base.position) + 1 :] if base.position in positions else []
         self.base, self.members, self.epochs, self.base_us = (
-            base.position, base.members, base.epoch_table, base.time_us,
+            base.position, base.members, base.epoch_table, base.entry_unix_time_us,
         )  # fmt: skip
         self.committed = max(self.committed, base.position, key=lambda position: position.sequence)
 

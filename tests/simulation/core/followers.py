@@ -144,9 +144,9 @@ class FollowerProcess(Process):
             match effect:
                 case core.SendReply(to, message):
                     self._when_stored(partial(cast(Answer, to), message))
-                case core.ReadUnindexedChunks():
+                case core.ScanJournalForChunks():
                     raise AssertionError("nothing was forgotten")
-                case core.ReadIndexedChunks():
+                case core.ReadChunksAtKnownLocations():
                     self._when_stored(partial(self._load, effect))
                 case _:
                     self.disk.write(effect, epoch)
@@ -162,7 +162,7 @@ class FollowerProcess(Process):
         elif isinstance(change, StoreLogDiscarded):
             checkers.violated(Checker.KEPT, f"{self.name} discarded its log")
 
-    def _load(self, effect: core.ReadIndexedChunks) -> None:
+    def _load(self, effect: core.ReadChunksAtKnownLocations) -> None:
         assert callable(effect.reply_to), "a reply's address is whom to call"
         data: list[bytes] = []
         for chunk in effect.chunks:

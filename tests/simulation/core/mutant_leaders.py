@@ -10,7 +10,7 @@ from tests.simulation.core.history import Kind, Operation
 
 from raylite.actors.core import leader, messages, primary, progress, takeover
 from raylite.actors.core.catch_up import PeerCatchUp
-from raylite.actors.core.gate import HeldResponse, QueryGate, Respond
+from raylite.actors.core.gate import QueryGate, Respond, ResponseAwaitingCommit
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.progress import PeerProgress
@@ -53,7 +53,7 @@ class CountsSequences(leader.Leader):
 class CountsOldEntries(leader.Leader):
     """Counts the adopted entries as committed once a quorum has them, and sends them alone to lagging peers."""
 
-    def _make_catch_up(self) -> PeerCatchUp:
+    def _make_peer_catch_up(self) -> PeerCatchUp:
         return SendsWhatWasAdopted(self.chunk_window, self.peers, self.commit_index, self._append_sender)
 
     def _on_appended(
@@ -62,7 +62,7 @@ class CountsOldEntries(leader.Leader):
         effects = super()._on_appended(peer, reply, now)
         adopted, committed = self.chunk_window.start_position, self.commit_index.position
         held = (
-            agreed(self.voters.members, self.voters.acked_ordinal) >= 0
+            agreed(self.voters.members, self.voters.acked_chunk_ordinal) >= 0
             and not self.chunk_window.first_ordinal
         )
         if not held or committed.sequence >= adopted.sequence:
@@ -90,9 +90,9 @@ class VotersLeasedFromTheAnswer(Voters):
 
 class PeerLeasedFromTheAnswer(PeerProgress):
     def record_ack(
-        self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
+        self, number: int, now: float, *, lease_granted: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
-        super().record_ack(number, now, leased=leased, has_space=has_space, wall_us=wall_us)
+        super().record_ack(number, now, lease_granted=lease_granted, has_space=has_space, wall_us=wall_us)
         self.lease_started_at = now
 
 
@@ -117,8 +117,8 @@ class EndsChangesEarly(leader.Leader):
 
 class HastyMembership(leader.MembershipChange):
     def on_commit_advanced(self) -> list[leader.ProposeMembers]:
-        self._uncommitted_entry_ordinal = (
-            0 if self._voters.members.incoming else self._uncommitted_entry_ordinal
+        self._uncommitted_entry_end_ordinal = (
+            0 if self._voters.members.incoming else self._uncommitted_entry_end_ordinal
         )
         return super().on_commit_advanced()
 
@@ -137,7 +137,7 @@ class TalkativeSender(AppendSender):
     def send_pending_chunks(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         behind = (
             peer.can_send(self._flow_limits.max_inflight_bytes)
-            and peer.next_ordinal < self._chunk_window.end_ordinal
+            and peer.next_chunk_ordinal < self._chunk_window.end_ordinal
         )
         return [
             *([self.send_heartbeat(peer, now)] if behind else []),
@@ -159,16 +159,16 @@ class SkipsGateForReads(primary.PrimaryStateMachine):
 
 
 class QueriesWithoutGateForReads(QueryGate):
-    def on_query_finished(self, waiting: HeldResponse, now: float) -> list[Respond]:
+    def on_query_finished(self, waiting: ResponseAwaitingCommit, now: float) -> list[Respond]:
         if waiting.is_write:
             return super().on_query_finished(waiting, now)
-        return [Respond(waiting.request_token, waiting.required_position, None)]
+        return [Respond(waiting.request_token, waiting.required_commit_position, None)]
 
 
 class SkipsGateForErrors(primaries.Primary):
-    def finish(self, waiting: HeldResponse, operation: Operation) -> None:
+    def finish(self, waiting: ResponseAwaitingCommit, operation: Operation) -> None:
         if operation.kind is Kind.FAIL:
-            self.carry_out([Respond(waiting.request_token, waiting.required_position, None)])
+            self.carry_out([Respond(waiting.request_token, waiting.required_commit_position, None)])
         else:
             super().finish(waiting, operation)
 
@@ -179,8 +179,8 @@ class ChecksNoLease(primary.PrimaryStateMachine):
 
 
 class QueriesWithoutLease(QueryGate):
-    def _release_responses(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
-        return [Respond(one.request_token, one.required_position, None) for one in waiting]
+    def _release_responses(self, waiting: Sequence[ResponseAwaitingCommit], now: float) -> list[Respond]:
+        return [Respond(one.request_token, one.required_commit_position, None) for one in waiting]
 
 
 class KeepsToTheMembersItWasTold(primary.PrimaryStateMachine):
@@ -220,7 +220,7 @@ class AsksTwoAtOnce(sessions.Session):
 class ForgetsWithoutKnowing(IdempotencyKeys):
     """Runs whatever it does not know."""
 
-    def may_have_evicted_since(self, since: int) -> bool:
+    def may_have_evicted_keys_since(self, since: int) -> bool:
         return False
 
 

@@ -70,8 +70,8 @@ class CommitsUpToItsTail(store.StoredLog):
 
 
 class DropsWhatFollowsABase(store.StoredLog):
-    def rebase(self, base: LogBase) -> list[StoreEffect]:
-        self.log_index, self.commit_position = LogIndex.starting_after(base), base.position
+    def restart_after_entry(self, base: LogBase) -> list[StoreEffect]:
+        self.log_index, self.commit_position = LogIndex.create_starting_after(base), base.position
         return [StoreLogBase(base)]
 
 
@@ -82,12 +82,12 @@ class CompactsAllItHolds(store.StoredLog):
 
 
 class PromisesTheNewEpochAsItsTail(follower.FollowerLog):
-    def _tail_for_promise_reply(self) -> Bookmark:
+    def _last_position_for_promise_reply(self) -> Bookmark:
         return msgspec.structs.replace(self.log_index.last_entry_position, epoch=self.promised_epoch)
 
 
 class PromisesNothingByAppend(follower.FollowerLog):
-    def _promise_if_higher(self, epoch: int) -> list[StoreEffect]:
+    def _promise_epoch_if_higher(self, epoch: int) -> list[StoreEffect]:
         return []
 
 

@@ -14,7 +14,7 @@ from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
-from raylite.actors.core.leader import SendDiverged
+from raylite.actors.core.leader import NotifyReplicaOfDivergence
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import SendPromiseRequest
@@ -27,7 +27,9 @@ if TYPE_CHECKING:
     from tests.simulation.core.primaries import Primary
     from tests.simulation.core.replicas import Replica
 
-Effect = SendAppend | SendPromiseRequest | ForwardChunks | FetchChunks | SendRebase | SendDiverged
+Effect = (
+    SendAppend | SendPromiseRequest | ForwardChunks | FetchChunks | SendRebase | NotifyReplicaOfDivergence
+)
 READ_BYTES = 1500
 LOST_BYTES = 0.02
 """The share of commits after which the bytes of some committed chunks are no longer available."""
@@ -77,8 +79,8 @@ class Outgoing:
                 self.read(effect.source_follower, effect.after_position, partial(self._fetched, effect))
             case SendRebase():
                 self._rebase(effect)
-            case SendDiverged():
-                self._diverge(effect.peer)
+            case NotifyReplicaOfDivergence():
+                self._diverge(effect.peer_id)
 
     # Followers
 
@@ -111,12 +113,16 @@ class Outgoing:
     def _rebase(self, effect: SendRebase) -> None:
         """Restart a follower's log after the entries that the other followers have compacted."""
         leader = self._primary.core.leader
-        member = leader.peers[effect.peer].member if leader and effect.peer in leader.peers else None
+        member = (
+            leader.peers[effect.peer_id].follower_member
+            if leader and effect.peer_id in leader.peers
+            else None
+        )
         if leader is not None and member is not None:
             message = m.Rebase(
                 leader.database, member.incarnation, effect.message_number, leader.epoch, effect.new_log_base
             )
-            self._post(member, message, partial(self._received, effect.peer))
+            self._post(member, message, partial(self._received, effect.peer_id))
 
     def read(self, member: Member, after: Bookmark, answer: Answer) -> None:
         """Asks a follower for what follows `after`."""
@@ -131,7 +137,7 @@ class Outgoing:
         chunks = (
             primary.around.cores.describe(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
         )
-        primary.carry_out(primary.core.on_fetch_reply(effect.peer, reply, chunks, primary.now()))
+        primary.carry_out(primary.core.on_fetch_reply(effect.peer_id, reply, chunks, primary.now()))
 
     def _received(self, peer: str, reply: m.FollowerReply) -> None:
         self._primary.carry_out(self._primary.core.on_reply(peer, reply, self._primary.now()))
@@ -139,10 +145,10 @@ class Outgoing:
         if (
             isinstance(reply, m.LogMismatch | m.StaleEpoch)
             and leader is not None
-            and leader.conflicting_commits
+            and leader.conflicting_follower_commits
         ):
             self._primary.around.checkers.violated(
-                Checker.KEPT, f"the leader reports data loss: {leader.conflicting_commits}"
+                Checker.KEPT, f"the leader reports data loss: {leader.conflicting_follower_commits}"
             )
 
     # Appends
@@ -163,32 +169,35 @@ class Outgoing:
 
     def _send_from_window(self, effect: SendAppend) -> None:
         """Sends an append now if its bytes are at hand and nothing waits before it."""
-        waiting = self._held_up.get(effect.peer)
-        data = [self._bytes.get(ordinal) for ordinal in range(effect.first_ordinal, effect.end_ordinal)]
+        waiting = self._held_up.get(effect.peer_id)
+        data = [
+            self._bytes.get(ordinal)
+            for ordinal in range(effect.first_chunk_ordinal, effect.end_chunk_ordinal)
+        ]
         chunks = [one for one in data if one is not None]
         if waiting is None and len(chunks) == len(data):
             self._append(effect, chunks)
         elif waiting is None:
-            self._held_up[effect.peer] = deque([effect])
+            self._held_up[effect.peer_id] = deque([effect])
             self._primary.after(0.005 * self._primary.world.random.random(), partial(self._missing, effect))
         else:
             waiting.append(effect)
 
     def _missing(self, effect: SendAppend) -> None:
-        waiting = self._held_up.get(effect.peer)
+        waiting = self._held_up.get(effect.peer_id)
         if waiting is None or waiting[0] is not effect:
             return
-        del self._held_up[effect.peer]
+        del self._held_up[effect.peer_id]
         primary = self._primary
         primary.carry_out(
-            primary.core.on_chunks_unavailable(effect.peer, effect.first_ordinal, primary.now())
+            primary.core.on_chunks_unavailable(effect.peer_id, effect.first_chunk_ordinal, primary.now())
         )
 
     def _append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
         leader = self._primary.core.leader
-        if leader is None or effect.peer not in leader.peers:
+        if leader is None or effect.peer_id not in leader.peers:
             return
-        member = leader.peers[effect.peer].member
+        member = leader.peers[effect.peer_id].follower_member
         message = m.Append(
             self._primary.core.database_id,
             member.incarnation if member else "",
@@ -200,13 +209,13 @@ class Outgoing:
             effect.end_position,
             effect.commit_position,
             1,
-            () if member else self._epochs(effect.peer),
+            () if member else self._epochs(effect.peer_id),
             on_demand=self._primary.core.has_on_demand_heartbeats,
         )
         if member is not None:
-            self._post(member, message, partial(self._received, effect.peer))
+            self._post(member, message, partial(self._received, effect.peer_id))
         else:
-            self._send(effect.peer, message)
+            self._send(effect.peer_id, message)
 
     def _epochs(self, peer: str) -> tuple[tuple[int, int], ...]:
         history = self._primary.core.log_history

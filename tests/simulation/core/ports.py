@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from raylite.actors.core.sending import FlowLimits
+from raylite.actors.core.sending import ReplicationFlowLimits
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import Bookmark
 
@@ -26,7 +26,7 @@ class Surroundings(Protocol):
     checkers: Checkers
     cores: Cores
     cold: Cold
-    bounds: FlowLimits
+    bounds: ReplicationFlowLimits
     database: str
     wall_clocks: bool
     on_demand: bool

@@ -22,7 +22,7 @@ from tests.simulation.core.world import Action, Process
 from raylite.actors.core import leader as lead
 from raylite.actors.core import primary as core
 from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
-from raylite.actors.core.gate import HeldResponse, Respond
+from raylite.actors.core.gate import Respond, ResponseAwaitingCommit
 from raylite.actors.core.idempotency import IdempotencyKeys, encode_keyed_outcomes
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.sending import SendAppend
@@ -134,16 +134,16 @@ class Primary(Process):
             self._make(self._writer.write(operation.write, operation.pages, operation.per_chunk), operation)
         seen = self.pages.get(FIRST_PAGE, 0)
         answer = Answer(seen, self.pages.get(operation.pages[0], 0), self._writer.tail, True, forgotten)
-        waiting = HeldResponse((token, answer), self._writer.tail, wrote, deadline)
+        waiting = ResponseAwaitingCommit((token, answer), self._writer.tail, wrote, deadline)
         self._finished.append(partial(self.finish, waiting, operation))
         self._hand_on()
 
     def _is_forgotten(self, request: Request) -> bool:
         """Whether nobody can say if another attempt was run."""
         known = self.keys.find_outcome(key(request.operation.write)) is not None
-        return not known and self.keys.may_have_evicted_since(request.since)
+        return not known and self.keys.may_have_evicted_keys_since(request.since)
 
-    def finish(self, waiting: HeldResponse, operation: Operation) -> None:
+    def finish(self, waiting: ResponseAwaitingCommit, operation: Operation) -> None:
         """A query has run; its response leaves when the core says so."""
         self.carry_out(self.core.on_query_finished(waiting, self.now()))
 
@@ -237,7 +237,7 @@ class Primary(Process):
                     | ForwardChunks()
                     | FetchChunks()
                     | SendRebase()
-                    | lead.SendDiverged()
+                    | lead.NotifyReplicaOfDivergence()
                 ):
                     self.outgoing.carry_out(effect)
                 case Respond():

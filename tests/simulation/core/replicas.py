@@ -116,7 +116,9 @@ class Replica(Process):
     def _up(self, connection: Connection) -> None:
         primary = connection.acceptor
         assert isinstance(primary, Primary), "a replica dials primaries"
-        message = m.Follow(self.around.database, self.name, "", self.log.published_position, self.log.epoch)
+        message = m.Follow(
+            self.around.database, self.name, "", self.log.reader_visible_position, self.log.epoch
+        )
         connection.send(self, partial(primary.outgoing.follow, self, connection, message), reliable=True)
 
     def _down(self) -> None:
@@ -143,7 +145,7 @@ class Replica(Process):
 
     def _rebuild(self) -> None:
         """Exit, so that the next process starts with an empty file. The published entry is not in the log."""
-        self.around.rebuilt(self.log.published_position)
+        self.around.rebuilt(self.log.reader_visible_position)
         self.directory.file.create_empty()
         self.directory.left_over = []
         self.around.gone(self)

@@ -17,7 +17,7 @@ from tests.simulation.core.sessions import Session
 from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.sending import FlowLimits
+from raylite.actors.core.sending import ReplicationFlowLimits
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
@@ -47,7 +47,11 @@ class System:
         random = self.world.random
         self.network = Network(self.world)
         self.bounds = random.choice(
-            (FlowLimits(), FlowLimits(4000, 1000, 2000, 0), FlowLimits(12_000, 3000, 3000, 2))
+            (
+                ReplicationFlowLimits(),
+                ReplicationFlowLimits(4000, 1000, 2000, 0),
+                ReplicationFlowLimits(12_000, 3000, 3000, 2),
+            )
         )
         self.on_demand = seed % 5 == 4 and cores == Cores()  # mutants replace the ordinary leader
         self.wall_clocks = self.world.chance(0.9)
@@ -233,13 +237,13 @@ class System:
         self.start_primary()
 
     def _is_leased(self) -> bool:
-        leased: list[Member] = []
+        lease_granted: list[Member] = []
         for member in self.members.all_members:
             process = self.follower(member.follower)
             answers = process.alive and not process.paused
             if answers and process.log is not None and process.log.lease_seconds_left(process.now()) > 0:
-                leased.append(member)
-        return is_quorum(self.members, leased)
+                lease_granted.append(member)
+        return is_quorum(self.members, lease_granted)
 
     def _watch(self) -> None:
         """What Ray does: a dead primary is restarted."""

@@ -71,7 +71,7 @@ class SimulatedChild:
         channel.send(Ready())
 
         def run(invoke):
-            runs[pickle.loads(invoke.arguments)] += 1
+            runs[pickle.loads(invoke.pickled_arguments)] += 1
             self.is_idle = False
             finished = runner.run(invoke)
             self.is_idle = True

@@ -50,7 +50,7 @@ QUICKER = {
     "WAL_CHECKPOINT_BYTES": 32 << 10,
     "COLD_SEGMENT_SECONDS": 2.0,
     "COMPACTION_DELAY_SECONDS": 10.0,
-    "AUDIT_INTERVAL_SECONDS": 10.0,
+    "HIBERNATED_LOG_AUDIT_PAUSE_SECONDS": 10.0,
     "MIN_AWAKE_SECONDS": 1.0,
     "WAL_PAUSE_BYTES": 96 << 10,
     "DRILL_SECONDS": 40.0,
@@ -119,7 +119,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
         options = {"config": Config(lease_seconds=LONG_LEASE_SECONDS), **options}
     in_process.current_boot_id = lambda: bytes(36)
     function_process.start = SimulatedChild
-    InProcessReplica.find = _found  # type: ignore[method-assign]
+    InProcessReplica.find_live_replica = _found  # type: ignore[method-assign]
     InProcessReplica.read = _read_and_released  # type: ignore[assignment, method-assign]
     directory = Path(
         tempfile.mkdtemp(prefix="raylite-", dir="/dev/shm" if os.path.isdir("/dev/shm") else None)
@@ -134,7 +134,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
     async def main() -> Any:
         nonlocal system
         system = System(loop, seed, directory, **options)
-        machine.current_machine, event_log.write_failure = system.machine, system.guest_crashed
+        machine.current_machine, event_log.log_guest_failure = system.machine, system.guest_crashed
         vfs = Vfs(system.machine)
         apsw.connection_hooks.append(closed_with_its_process)
         bucket = system.bucket
@@ -183,7 +183,7 @@ def _slow_down_queries(seed: int) -> None:
     QueryTracer.start_query = start_slowly  # type: ignore[method-assign]
 
 
-_find, _read = InProcessReplica.find, InProcessReplica.read
+_find, _read = InProcessReplica.find_live_replica, InProcessReplica.read
 
 
 def _found(place: Path, config: Any) -> InProcessReplica | None:

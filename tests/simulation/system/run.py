@@ -227,9 +227,9 @@ async def _half_done(system: System, driver: Driver, name: str) -> str:
     if replicator is None or replicator.core.leader is None:
         return f"{name} is not open"
     core = replicator.core
-    if core.leader.conflicting_commits:
+    if core.leader.conflicting_follower_commits:
         raise Violation(
-            f"{name} reports data loss, but no disk was restored: {core.leader.conflicting_commits}"
+            f"{name} reports data loss, but no disk was restored: {core.leader.conflicting_follower_commits}"
         )
     if core.members.incoming:
         return f"{name} has two sets of members"

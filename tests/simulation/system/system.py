@@ -226,7 +226,7 @@ class System:
             service.name: (actor, service)
             for name, actor in self.actors.items()
             if name.startswith(HOST_NAME_PREFIX) and actor.up.is_set()
-            for service in actor.service.guests.running_services()
+            for service in actor.service.guests.running_guests()
         }
 
     def find(self, name: str) -> tuple[Actor, Any] | None:
@@ -523,7 +523,7 @@ class SimulatedCluster:
 
     async def routing_table_version(self) -> int:
         return await self.actor_proxy(
-            Routing, ROUTING_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_SECONDS
+            Routing, ROUTING_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         ).published()
 
     async def replace_routing_actor(self) -> None:

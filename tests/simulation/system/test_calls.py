@@ -15,7 +15,7 @@ from tests.simulation.system.room import play
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.features.calls import process
-from raylite.actors.features.calls.group import CallGroup
+from raylite.actors.features.calls.group import FunctionCallGroup
 from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -423,7 +423,7 @@ def test_process_starts_the_next_quick_call_of_a_group_by_itself(monkeypatch):
 
 
 def test_call_that_is_rejected_after_its_process_started_it_writes_nothing(monkeypatch):
-    following = CallGroup._peek_next_call
+    following = FunctionCallGroup._peek_next_call
 
     def expire_after_the_offer(group):
         call = following(group)
@@ -431,7 +431,7 @@ def test_call_that_is_rejected_after_its_process_started_it_writes_nothing(monke
             group._unstarted_jobs[0].deadline = 0.0
         return call
 
-    monkeypatch.setattr(CallGroup, "_peek_next_call", expire_after_the_offer)
+    monkeypatch.setattr(FunctionCallGroup, "_peek_next_call", expire_after_the_offer)
 
     async def use(system, driver):
         database = await warm(driver)

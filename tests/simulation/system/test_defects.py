@@ -34,7 +34,7 @@ from raylite.actors.core.log_effects import StoreInitialMembers
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import PrimaryPhase, PrimaryStateMachine
 from raylite.actors.core.takeover import Takeover
-from raylite.actors.features.calls.group import CallGroup
+from raylite.actors.features.calls.group import FunctionCallGroup
 from raylite.actors.features.calls.recording import QueryRecording
 from raylite.actors.features.feed.recorder import ChangeRecorder
 from raylite.actors.platform.machine import boottime, wall_us
@@ -75,7 +75,7 @@ def _founded_anew(patch: Patch) -> None:
         if self.log_index.members is not None:
             return []
         if base is not None:
-            return self.rebase(base)
+            return self.restart_after_entry(base)
         self.log_index = LogIndex(self.log_index.base_position, members)
         return [StoreInitialMembers(members)]
 
@@ -114,14 +114,14 @@ def _keeps_damaged_copies(patch: Patch) -> None:
 
 def _refuses_own_work(patch: Patch) -> None:
     """A few places are free while clients that were refused wait to ask again."""
-    propose = Primary._propose  # pyright: ignore[reportPrivateUsage]
+    propose = Primary._log_membership_change  # pyright: ignore[reportPrivateUsage]
 
     async def refused(self: Primary, writer: Writer, file: PrimaryFile, members: Members) -> None:
         if len(writer._queue) >= limits.WAITING_QUERIES - 16:  # pyright: ignore[reportPrivateUsage]
             raise Overloaded("primary", limits.WAITING_QUERIES)
         await propose(self, writer, file, members)
 
-    patch.setattr(Primary, "_propose", refused)
+    patch.setattr(Primary, "_log_membership_change", refused)
 
 
 def _dates_by_its_clock(patch: Patch) -> None:
@@ -153,13 +153,13 @@ def _opens_the_file_once_more() -> None:
 
 def _holds_snapshots_for_long(patch: Patch) -> None:
     """While one is held the WAL cannot start anew, and its bound is the usual one."""
-    verify = ArchiveManager.verify
+    verify = ArchiveManager.compare_snapshot_with_archive
 
     async def flushed_first(self: ArchiveManager, snapshot: Any, goal: Any) -> Any:
         await self.flush(goal)
         return await verify(self, snapshot, goal)
 
-    patch.setattr(ArchiveManager, "verify", flushed_first)
+    patch.setattr(ArchiveManager, "compare_snapshot_with_archive", flushed_first)
     patch.setattr(PrimaryFile, "wal_limit_bytes", property(lambda _: limits.WAL_PAUSE_BYTES))
 
 
@@ -178,7 +178,7 @@ def _waits_for_all_followers(patch: Patch) -> None:
 
 
 def _goes_on_after_a_lost_commit(patch: Patch) -> None:
-    patch.setattr(PrimaryFile, "lost_commit", False)
+    patch.setattr(PrimaryFile, "has_unlogged_commit", False)
 
 
 def _lets_others_in(patch: Patch) -> None:
@@ -199,14 +199,14 @@ def _keeps_what_was_left(patch: Patch) -> None:
 
 
 def _forgets_commits(patch: Patch) -> None:
-    notes = PrimaryFile._encode_outcomes  # pyright: ignore[reportPrivateUsage]
+    notes = PrimaryFile._encode_query_outcomes  # pyright: ignore[reportPrivateUsage]
 
     def noted(self: PrimaryFile, executions: Any) -> bytes:
         if any(query.mode is Mode.COMMIT for query in self._running_queries):  # pyright: ignore[reportPrivateUsage]
             return b""
         return notes(self, executions)
 
-    patch.setattr(PrimaryFile, "_encode_outcomes", noted)
+    patch.setattr(PrimaryFile, "_encode_query_outcomes", noted)
 
 
 def _replicates_stuck_writes(patch: Patch) -> None:
@@ -215,16 +215,16 @@ def _replicates_stuck_writes(patch: Patch) -> None:
 
 def _does_not_cancel_lost_writes(patch: Patch) -> None:
     def settle(self: PrimaryFile, _query: Any) -> Any:
-        return self.build_skipped_result()
+        return self.build_skipped_query_result()
 
-    patch.setattr(PrimaryFile, "resolve_key", settle)
+    patch.setattr(PrimaryFile, "resolve_in_doubt_write", settle)
 
 
 def _never_pauses_writes(patch: Patch) -> None:
     def refusal(_: Checkpointer) -> None:
         return None
 
-    patch.setattr(Checkpointer, "refusal", refusal)
+    patch.setattr(Checkpointer, "wal_limit_error", refusal)
 
 
 def _never_pauses_reads(patch: Patch) -> None:
@@ -254,20 +254,20 @@ def _nothing(*_: Any) -> Any:
 
 
 def _records_calls_only_at_first(patch: Patch) -> None:
-    run, add, groups = CallGroup.run, QueryRecording.add, list[Any]()
+    run, add, groups = FunctionCallGroup.run, QueryRecording.add, list[Any]()
 
     def add_while_open(self: QueryRecording, *step: Any) -> None:
         if boottime() < groups[-1]._accepts_calls_until:
             add(self, *step)
 
-    patch.setattr(CallGroup, "run", lambda self: groups.append(self) or run(self))
+    patch.setattr(FunctionCallGroup, "run", lambda self: groups.append(self) or run(self))
     patch.setattr(QueryRecording, "add", add_while_open)
 
 
 def _replays_discarded_recordings(patch: Patch) -> None:
     replay = QueryRecording.replay
     patch.setattr(
-        QueryRecording, "replay", lambda self, file: self._queries_and_outcomes is None or replay(self, file)
+        QueryRecording, "replay", lambda self, file: self._queries_and_results is None or replay(self, file)
     )
 
 

@@ -237,7 +237,10 @@ def test_primary_serves_until_its_next_node_has_the_database():
             await drained(driver)
         assert len(downloads) == 2
         assert all(downloads)
-        assert not any(system.service(f"primary:{name}")._file_generation.is_new for name in ("own", "guest"))
+        assert not any(
+            system.service(f"primary:{name}")._file_generation.is_newly_created_file
+            for name in ("own", "guest")
+        )
         assert max(durations) < 3.0
 
     used(use)

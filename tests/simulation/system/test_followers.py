@@ -178,7 +178,7 @@ def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
             await until(lambda: primary_name("shop") not in system.actors)
         if "deleted" in meanwhile:
             await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
-            await asyncio.sleep(2 * limits.REPEAT_DATABASE_DROP_DELAY_SECONDS)
+            await asyncio.sleep(2 * limits.RESEND_LOG_DROP_DELAY_SECONDS)
         system.power_on(node)
         await system.actors[away].up.wait()
         await until(lambda: system.actors[away].service._log_store)

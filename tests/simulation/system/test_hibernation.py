@@ -53,7 +53,7 @@ def test_repair_wakes_few_databases_at_a_time() -> None:
 
         async def use() -> None:
             entries = [await driver.entry(name) for name in names]
-            limits.AUDIT_INTERVAL_SECONDS = 600.0
+            limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS = 600.0
             lost = "follower:0"
             before = {one.database_id: one.members for one in entries}
             system.lose_disk(system.actors[lost].node.name)

@@ -36,7 +36,7 @@ def test_idle_database_sends_no_request_and_a_restart_puts_one_object():
         await insert(database, 1)
         await database.span()
         await asyncio.sleep(3)
-        assert system.actors[PRIMARY].service.archive_manager._backlog_count_timer is None
+        assert system.actors[PRIMARY].service.archive_manager._upload_backlog_update_timer is None
         requests = record_requests(system)
         await asyncio.sleep(12)
         assert requests == []
@@ -55,8 +55,10 @@ def test_overdue_sweep_runs_once_after_a_restart():
         limits.DRILL_SECONDS = 1e9
         database = await prepared(driver, "shop")
         await database.span()
-        database_id, sweep, swept = core_of(system).database_id, RetentionPass.delete_expired, []
-        RetentionPass.delete_expired = lambda self: swept.append(self._archive.database_id) or sweep(self)
+        database_id, sweep, swept = core_of(system).database_id, RetentionPass.delete_expired_history, []
+        RetentionPass.delete_expired_history = lambda self: (
+            swept.append(self._archive.database_id) or sweep(self)
+        )
         for node in system.nodes.values():
             node.wall_us = 3 * 86_400 * 10**6
         for _ in range(2):

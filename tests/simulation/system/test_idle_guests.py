@@ -13,7 +13,7 @@ from tests.simulation.system.helpers import played
 from tests.simulation.system.system import System
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.on_demand import IDLE_WINDOW_BYTES
+from raylite.actors.core.on_demand import IDLE_LEADER_CHUNK_CACHE_BYTES
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.host import followers
 from raylite.actors.host.host import Host
@@ -145,7 +145,7 @@ def test_idle_primary_sends_nothing_and_is_not_missed() -> None:
         await asyncio.sleep(1)
         assert (status.answering, status.problems) == (5, ())
         assert primary.replicator.is_idle
-        assert primary.replicator.core.leader.chunk_window.size_bytes <= IDLE_WINDOW_BYTES
+        assert primary.replicator.core.leader.chunk_window.size_bytes <= IDLE_LEADER_CHUNK_CACHE_BYTES
         assert not world.seen
         assert primary.config.database_id not in world.reported
         await world.rows("shop")
@@ -227,8 +227,8 @@ def test_idle_primary_replaces_a_follower_that_is_gone() -> None:
         async def substitute(*_: object) -> str:
             return "follower:5"
 
-        limits.FOLLOWER_GONE_SECONDS, followers.LOG_CHECK_INTERVAL_SECONDS = 8.0, 5.0
-        type(world.primary("shop").registrar()).choose_replacement_follower = substitute
+        limits.FOLLOWER_GONE_SECONDS, followers.MISSING_LOG_CHECK_INTERVAL_SECONDS = 8.0, 5.0
+        type(world.primary("shop").registry_client()).choose_replacement_follower = substitute
         await world.rest(3.0)
         world.system.power_off("node-4")
         core = world.primary("shop").replicator.core
@@ -365,7 +365,7 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
 
 def test_superseded_idle_primary_stops_without_a_query_and_drops_its_replica() -> None:
     async def use(world: World) -> None:
-        followers.LOG_CHECK_INTERVAL_SECONDS = 4.0
+        followers.MISSING_LOG_CHECK_INTERVAL_SECONDS = 4.0
         endpoint, hosts = PeerActorClient.endpoint, [HOST]
 
         async def locate(surroundings: PeerActorClient, actor: str) -> Any:
@@ -399,7 +399,7 @@ def test_guest_that_has_not_opened_does_not_hibernate() -> None:
             raise Unreachable("the log", "it cannot be read")
 
         await world.close("shop")
-        primary_module.recover_file = replay
+        primary_module.recover_database_file = replay
         await world.open("shop")
         await world.rest(1.0)
         database_id = world.configs["shop"].database_id

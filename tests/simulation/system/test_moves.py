@@ -16,7 +16,7 @@ from raylite.actors.features.files import imports
 from raylite.actors.features.files.imports import ImportJob
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, OutcomeUnknown, TransactionLost
-from raylite.router.features.files.transfer.common import TransferPeer
+from raylite.router.features.files.transfer.common import TransferRequestSender
 
 PRIMARY = "primary:shop"
 
@@ -216,15 +216,15 @@ def test_move_waits_for_the_checksum_of_an_import(tmp_path):
 def test_long_transfer_starts_again_after_a_move(request_, tmp_path):
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
-        ask_way = TransferPeer.send_read_only_request
+        ask_way = TransferRequestSender.send_read_only_request
 
         async def opened_slowly(way, request, kind):
-            reply, TransferPeer.send_read_only_request = await ask_way(way, request, kind), ask_way
+            reply, TransferRequestSender.send_read_only_request = await ask_way(way, request, kind), ask_way
             await asyncio.sleep(1.5 * database.seconds)
             await move(system, driver)
             return reply
 
-        TransferPeer.send_read_only_request = opened_slowly
+        TransferRequestSender.send_read_only_request = opened_slowly
         await request_(database, 1, tmp_path)
         assert await rows(database) == [1]
 

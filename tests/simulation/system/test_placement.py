@@ -39,7 +39,7 @@ def hosts(system):
 def guests(system):
     """Return the running guests of all hosts by name."""
     services = (system.actors[name].service for name in hosts(system) if system.actors[name].up.is_set())
-    return {guest.name: guest for host in services for guest in host.guests.running_services()}
+    return {guest.name: guest for host in services for guest in host.guests.running_guests()}
 
 
 def dedicated(system):
@@ -111,7 +111,7 @@ def test_full_hosts_hibernate_idle_databases_and_then_refuse():
         assert len({system.actors[name].node.name for name in hosts(system)}) == len(hosts(system)) == 2
         assert len(guests(system)) <= 8
         await insert(databases[0], 1)
-        hibernation.EVICTION_IDLE_SECONDS = 1000.0  # every database counts as in use
+        hibernation.MIN_IDLE_SECONDS_BEFORE_EVICTION = 1000.0  # every database counts as in use
         await asyncio.sleep(1)
         with pytest.raises(Overloaded, match="hosts of region 'enam' are full"):
             await asyncio.gather(*(ask(driver, "wake", f"db{number}") for number in range(10)))
@@ -161,8 +161,8 @@ def test_follower_learns_that_an_idle_guest_does_not_need_it():
         await asyncio.sleep(15)
         entry = await ask(driver, "lookup", "a")
         ids, member = (entry.database_id,), entry.members.current[0].follower
-        assert await ask(driver, "former_memberships", member, ids) == ()
-        assert await ask(driver, "former_memberships", "follower:77", ids) == ids
+        assert await ask(driver, "find_former_memberships", member, ids) == ()
+        assert await ask(driver, "find_former_memberships", "follower:77", ids) == ids
 
     used(use, config=SHARED)
 
@@ -201,7 +201,7 @@ def test_stuck_guest_is_pinned_and_its_neighbours_leave_before_the_host_is_repla
         stuck, neighbour = await created(driver, "stuck"), await created(driver, "neighbour")
         await insert(stuck, 1)
         actor = system.actors["host:enam:0"]
-        actor.service.guests.stuck_actor_names["primary:stuck"] = None
+        actor.service.guests.stuck_guest_names["primary:stuck"] = None
         await until(lambda: system.actors.get("host:enam:0") is not actor)
         assert await ask(driver, "locate", "primary:neighbour") == "host:enam:1"
         assert (await ask(driver, "lookup", "stuck")).placement == "dedicated"
@@ -330,7 +330,7 @@ def test_concurrent_callers_get_one_new_database_and_its_log_is_created_once():
 
 def test_overview_of_a_large_system_relies_on_the_audit():
     async def use(system, driver):
-        overview.MAX_CHECKED_DATABASES, audit.DATABASES_PER_AUDIT_PAGE = 1, 2
+        overview.MAX_DATABASES_PROBED_PER_OVERVIEW, audit.DATABASES_PER_AUDIT_PAGE = 1, 2
         entries = [await driver.entry(f"db{number}") for number in range(5)]
         found = await ask(driver, "overview")
         assert (found.hibernating_database_count, found.tolerated_node_losses) == (5, 2)
@@ -395,7 +395,7 @@ def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
         load.MAX_REPORTED_IDLE_GUESTS = 1
         await created(driver, "read", "weur")
         await until(lambda: "replica:read:weur" in guests(system))
-        idleness = guests(system)["replica:read:weur"].idleness
+        idleness = guests(system)["replica:read:weur"].idle_timer
         idleness.__class__ = type("Busy", (type(idleness),), {"seconds": 0.0, "__slots__": ()})
         await asyncio.sleep(3)
         await created(driver, "idle")

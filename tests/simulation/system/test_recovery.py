@@ -24,7 +24,7 @@ from tests.simulation.system.helpers import (
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.core.entry_writer import EntryWriter
+from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -180,7 +180,7 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
         entry: DatabaseEntry = await driver.peers.call(REGISTRY_ACTOR_NAME, "lookup", "shop")
         aside = registry._open_archive_with_rescued_entries(own)
         held = aside.inspect()
-        stale = EntryWriter(
+        stale = LogEntryWriter(
             1,
             held.newest_restore_point.bookmark,
             held.newest_restore_point.time_us,

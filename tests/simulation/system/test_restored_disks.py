@@ -13,7 +13,7 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.core import messages as m
-from raylite.actors.core.entry_writer import EntryWriter
+from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.actors.registry.lifecycle import removal
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotPrimary, Unreachable
@@ -279,8 +279,8 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
         await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "flush")
         original, objects = shop.snapshot(shop.nodes), shop.objects()
 
-        sweep, swept = RetentionPass.delete_expired, []
-        RetentionPass.delete_expired = lambda self: swept.append(self) or sweep(self)
+        sweep, swept = RetentionPass.delete_expired_history, []
+        RetentionPass.delete_expired_history = lambda self: swept.append(self) or sweep(self)
         removal.update_retention_reference_time = lambda store, now: now
         for disks in (clone, {}):  # at its second start, the clone has the same epochs and a longer log
             shop.restart(disks)
@@ -288,7 +288,7 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
             await until(lambda: shop.system.actors[PRIMARY].service.archive_manager._uploader)
             shop.system.actors[
                 PRIMARY
-            ].service.archive_manager._uploader.log_gap_event.set()  # asks for a snapshot
+            ].service.archive_manager._uploader.missing_log_entries_event.set()  # asks for a snapshot
             await asyncio.sleep(12)
             assert "is not in this database's history" in await shop.problems()
             assert "conflicting history of the catalogue" in await shop.problems(REGISTRY_ACTOR_NAME)
@@ -337,9 +337,11 @@ def test_running_primary_notices_a_foreign_segment_before_its_next_upload(after_
         end = core_of(shop.system).commit_position
         if after_a_gap:
             end = (
-                EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).create_empty_entry().position
+                LogEntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us)
+                .create_empty_entry()
+                .position
             )
-        entry = EntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).create_empty_entry()
+        entry = LogEntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).create_empty_entry()
         Archive(shop.system.bucket, shop.id).upload_segment(end, [entry.data_source])
         await insert(shop.db, 2)
         with pytest.raises(Unreachable, match="is not in this database's history"):

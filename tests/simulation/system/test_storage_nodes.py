@@ -8,7 +8,7 @@ from tests.simulation.system.helpers import insert, played, rows, until
 from tests.simulation.system.system import SimulatedCluster, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.cluster.survey import choose_follower_sites
+from raylite.actors.cluster.survey import assign_followers_to_nodes
 from raylite.actors.ports.cluster import DiskScanResult
 from raylite.actors.startup.data_directory import DirectoryContents
 from raylite.policies.system import REGISTRY_ACTOR_NAME, StorageNodeGoal
@@ -22,7 +22,7 @@ def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
     async def survey(self, sites, *, spare, scope):
         alive = await self.nodes()
         disks = {node.id: DirectoryContents() for node in alive}
-        for site in choose_follower_sites(
+        for site in assign_followers_to_nodes(
             alive, disks, sites, (), goal=StorageNodeGoal(5), growth=scope.extra_nodes
         ):
             if site.follower not in self._system.actors:

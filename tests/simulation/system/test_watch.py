@@ -73,7 +73,7 @@ def test_wait_ends_at_the_next_commit_or_at_its_deadline():
             assert await wait(first, 4) == first
             assert 4 <= system.loop.now - began < 4.5
             waiting = asyncio.create_task(wait(first, 60))
-            await until(lambda actor=actor: system.service(actor).watchers)
+            await until(lambda actor=actor: system.service(actor).live_query_server)
             await insert(db, 1)
             assert await asyncio.wait_for(waiting, 0.1) > first
 
@@ -119,14 +119,14 @@ def test_live_query_leaves_a_replica_that_gets_no_commits_and_never_returns_to_i
         session = await near_session(driver)
         consumer = Consumer(session.prepare(ALL))
         await consumer.reaches([])
-        await until(lambda: system.service(REPLICA).watchers)
+        await until(lambda: system.service(REPLICA).live_query_server)
         system.service(REPLICA)._log_subscription.close()
         await insert(db, 1)
         result = await consumer.reaches([1], 20)
         assert result.meta.served_by != REPLICA
 
         ReadRequest._choose_first_actor = lambda self, route: REPLICA
-        await until(lambda: system.service(REPLICA).watchers, 5)
+        await until(lambda: system.service(REPLICA).live_query_server, 5)
         assert system.service(REPLICA).position < Bookmark.parse(result.bookmark)
         await asyncio.sleep(4)
         assert consumer.states == [[], [1]]
@@ -145,8 +145,8 @@ def test_commit_during_a_run_is_not_missed():
         consumer = Consumer(session.prepare(ALL))
         await consumer.reaches([])
         source = system.service(REPLICA)._replica_database
-        position = source.wait_for_read_position
-        source.wait_for_read_position = lambda deadline: (
+        position = source.wait_for_position_seen_by_reads
+        source.wait_for_position_seen_by_reads = lambda deadline: (
             machine.current_machine.sleep(0.5) or position(deadline)
         )
         await insert(db, 1)
@@ -166,7 +166,7 @@ def test_identical_queries_share_runs_and_unchanged_results_are_not_sent():
         sql, respond, sent = "SELECT n FROM t WHERE n < ?", LongPollServer._respond, []
         consumers = [Consumer(db.prepare(sql).bind(10)) for _ in range(20)]
         typed = [Consumer(db.prepare("SELECT typeof(?) FROM t LIMIT 1").bind(one)) for one in (1, 1.0)]
-        await until(lambda: len(system.service(PRIMARY).watchers or ()) == 22)
+        await until(lambda: len(system.service(PRIMARY).live_query_server or ()) == 22)
         starts = delay_reads(sql, 0.0)
         await insert(db, 1)
         for one in consumers:
@@ -221,7 +221,7 @@ def test_burst_of_cheap_queries_does_not_hold_back_an_expensive_one():
         db = await prepared(driver, "shop")
         cheap = [Consumer(db.prepare("SELECT max(n) + 0 * ? FROM t").bind(key)) for key in range(30)]
         expensive, start = Consumer(db.prepare(ALL)), StatementRun.__init__
-        await until(lambda: len(system.service(PRIMARY).watchers or ()) == len(cheap) + 1)
+        await until(lambda: len(system.service(PRIMARY).live_query_server or ()) == len(cheap) + 1)
 
         def start_slowly(self, compiled, *arguments):
             start(self, compiled, *arguments)
@@ -272,10 +272,10 @@ def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
         limits.WATCHERS = 30
         db = await prepared(driver, "shop")
         primary = system.service(PRIMARY)
-        assert primary.watchers is None, "nothing exists before the first poll"
+        assert primary.live_query_server is None, "nothing exists before the first poll"
         sql = "SELECT count(*) + 0 * ? FROM t"
         consumers = [Consumer(db.prepare(sql).bind(key)) for key in range(limits.WATCHERS)]
-        await until(lambda: len(primary.watchers or ()) == limits.WATCHERS)
+        await until(lambda: len(primary.live_query_server or ()) == limits.WATCHERS)
         assert not primary.queries_in_progress()
         with pytest.raises(Overloaded, match="30 waiting live queries"):
             await Consumer(db.prepare(ALL), timeout=0.5).task
@@ -289,10 +289,10 @@ def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
         for one in consumers:
             one.task.cancel()
         await asyncio.sleep(limits.LIVE_QUERY_LONG_POLL_SECONDS + 1)
-        await until(lambda: not primary.watchers._polls_by_query, 150)
+        await until(lambda: not primary.live_query_server._polls_by_query, 150)
         assert (
-            primary.process_context.live_query_budget.waiting_poll_count,
-            primary.process_context.live_query_budget.pause_heap,
+            primary.process_context.live_query_cpu_budget.waiting_poll_count,
+            primary.process_context.live_query_cpu_budget.paused_query_heap,
         ) == (0, [])
 
     used(use)
@@ -335,12 +335,12 @@ def test_copy_is_never_idle_while_a_client_waits(actor, waits_for):
                 wait_for_commit(router, database_id, after, 60, primary=actor == PRIMARY)
             )
         copy = system.service(actor)
-        await until(lambda: copy.watchers)
+        await until(lambda: copy.live_query_server)
         for _ in range(80):
             await asyncio.sleep(0.1)
-            assert copy.idleness.idle_seconds == 0
+            assert copy.idle_timer.idle_seconds == 0
         waiting.cancel()
-        await until(lambda: copy.idleness.idle_seconds > 1, 10)
+        await until(lambda: copy.idle_timer.idle_seconds > 1, 10)
 
     used(use, config=Config(placement="shared"))
 

@@ -14,7 +14,7 @@ import pyarrow.compute
 
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables.arrow_sizes import (
-    VIEW_TYPE_EQUIVALENTS,
+    PLAIN_TYPE_BY_ARROW_VIEW_TYPE,
     leaf_arrays,
     rows_per_batch,
     split_into_bounded_slices,
@@ -28,7 +28,7 @@ from raylite.router.features.files.tables.batches import (
     ValueKinds,
 )
 from raylite.router.features.files.tables.options import (
-    ReadOptions,
+    TableLoadOptions,
     TargetType,
     format_type_option,
     quote_excerpt,
@@ -45,7 +45,7 @@ compute: Any = (
 
 _MAX_EXACT_REAL_DIGITS: Final = 15
 _MAX_EXACT_INTEGER_DIGITS: Final = 18
-_TICKS_PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
+_TIME_UNITS_PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
 _TRAILING_ZEROS_PATTERN: Final = r"(\.\d*[1-9])0+$|\.0+$"
 _FLOAT_LIST_PATTERN: Final = re.compile(r"\[[-+.,\denul]+\]")
 
@@ -57,7 +57,7 @@ class ArrowSource:
         user_notes: Messages for the user about what was changed or assumed in each column, as the keys of a dict.
     """
 
-    def __init__(self, target: TargetTable, options: ReadOptions) -> None:
+    def __init__(self, target: TargetTable, options: TableLoadOptions) -> None:
         self._target_table, self._options = target, options
         self.user_notes: dict[str, str] = {}
 
@@ -118,7 +118,7 @@ class ArrowSource:
                 return ColumnValues.from_values(values)
             if types <= {dict, list, type(None)}:
                 return self._convert_to_json_text(name, values)
-            groups = _positions_by_type(values)
+            groups = _value_positions_by_type(values)
             if len(groups) > 1:
                 kinds = ValueKinds.NONE
                 for positions in groups:
@@ -184,7 +184,7 @@ class ArrowSource:
         elif pa.types.is_duration(kind):
             self.add_user_note(name, "has durations, which were stored in seconds.")
             ticks = column.cast(pa.int64()).cast(pa.float64(), safe=False)
-            return self._convert_by_arrow_type(name, compute.divide(ticks, _TICKS_PER_SECOND[kind.unit]))
+            return self._convert_by_arrow_type(name, compute.divide(ticks, _TIME_UNITS_PER_SECOND[kind.unit]))
         elif pa.types.is_date(kind) or pa.types.is_time(kind) or pa.types.is_timestamp(kind):
             if (zone := getattr(kind, "tz", None)) not in (None, "UTC", "Etc/UTC", "+00:00"):
                 self.add_user_note(
@@ -250,7 +250,7 @@ def batches_from_arrow(
 
     Without `source`, convert as for a new table.
     """
-    source = source or ArrowSource(TargetTable("", []), ReadOptions())
+    source = source or ArrowSource(TargetTable("", []), TableLoadOptions())
     for part in split_into_bounded_slices(data):
         yield {
             name: source.convert_column(name, one)
@@ -267,7 +267,7 @@ def _series_size_bytes(series: pd.Series[Any]) -> int:
     return int(decoded.memory_usage(index=False, deep=True))
 
 
-def _positions_by_type(values: list[Any]) -> list[list[int]]:
+def _value_positions_by_type(values: list[Any]) -> list[list[int]]:
     """Return the positions of the non-None values, grouped by type. Times with and without a zone are two types."""
     groups: dict[tuple[type, bool], list[int]] = {}
     for at, value in enumerate(values):
@@ -281,7 +281,7 @@ def _decode_dictionary(column: Any) -> Any:
 
     Arrow's own cast refuses dictionaries of views, which Polars writes, and of lists.
     """
-    kind: Any = VIEW_TYPE_EQUIVALENTS.get(column.type.value_type, column.type.value_type)
+    kind: Any = PLAIN_TYPE_BY_ARROW_VIEW_TYPE.get(column.type.value_type, column.type.value_type)
     chunks: Any = column.chunks if isinstance(column, pa.ChunkedArray) else [column]
     return pa.chunked_array([one.dictionary.cast(kind).take(one.indices) for one in chunks], kind)
 
@@ -303,7 +303,7 @@ def convert_integers(column: Any) -> ColumnValues:
     """Convert an Arrow array of 64-bit integers to a column of SQLite values."""
     is_large = any(abs(one or 0) > MAX_EXACT_INTEGER for one in compute.min_max(column).as_py().values())
     return ColumnValues(
-        ValueKinds.INTEGER | ValueKinds.LARGE if is_large else ValueKinds.INTEGER, column.to_pylist()
+        ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER if is_large else ValueKinds.INTEGER, column.to_pylist()
     )
 
 

@@ -13,7 +13,10 @@ import pyarrow as pa
 
 from raylite.policies import limits
 
-VIEW_TYPE_EQUIVALENTS: Final = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
+PLAIN_TYPE_BY_ARROW_VIEW_TYPE: Final = {
+    pa.string_view(): pa.large_string(),
+    pa.binary_view(): pa.large_binary(),
+}
 """Maps each Arrow view type, which few compute functions support, to an equivalent type that they do support."""
 _VARIABLE_LENGTH_TYPES: Final = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 _UINT32_PER_BINARY_VIEW: Final = 4
@@ -85,7 +88,7 @@ def _value_sizes_bytes(array: Any) -> Any:
     if pa.types.is_run_end_encoded(kind):
         runs = np.searchsorted(array.run_ends.to_numpy(), np.arange(count) + array.offset, side="right")
         return _value_sizes_bytes(array.values[int(runs[0]) : int(runs[-1]) + 1])[runs - runs[0]]
-    if kind in VIEW_TYPE_EQUIVALENTS:  # a view starts with its value's length
+    if kind in PLAIN_TYPE_BY_ARROW_VIEW_TYPE:  # a view starts with its value's length
         words = np.frombuffer(array.buffers()[1], np.uint32, (array.offset + count) * _UINT32_PER_BINARY_VIEW)
         return words[array.offset * _UINT32_PER_BINARY_VIEW :: _UINT32_PER_BINARY_VIEW]
     if kind in _VARIABLE_LENGTH_TYPES:

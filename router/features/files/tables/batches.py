@@ -15,7 +15,7 @@ from raylite.policies.query import Value
 from raylite.router.features.files.tables.conversion import ColumnConverter
 from raylite.router.features.files.tables.options import (
     NEW_COLUMN_TYPES,
-    ReadOptions,
+    TableLoadOptions,
     TargetType,
     quote_excerpt,
 )
@@ -24,7 +24,7 @@ from raylite.router.features.files.tables.target import TargetTable, check_colum
 MAX_EXACT_INTEGER: Final = 1 << 53
 """Every integer up to this magnitude converts to a REAL exactly."""
 INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
-BLOB_PREFIX: Final = "\\x"
+HEX_BLOB_PREFIX: Final = "\\x"
 """The prefix of a BLOB's hexadecimal digits in text formats, as in PostgreSQL."""
 _MAX_ENCODED_CHUNK_BYTES: Final = 4 * limits.TABLE_LOAD_CHUNK_BYTES
 
@@ -37,7 +37,7 @@ class ValueKinds(enum.Flag):
 
     NONE = 0
     INTEGER = enum.auto()
-    LARGE = enum.auto()
+    LARGE_INTEGER = enum.auto()
     REAL = enum.auto()
     TEXT = enum.auto()
     BLOB = enum.auto()
@@ -50,17 +50,17 @@ class ValueKinds(enum.Flag):
 
 _COLUMN_TYPE_BY_KINDS: Final = {
     ValueKinds.INTEGER: ColumnType.INTEGER,
-    ValueKinds.INTEGER | ValueKinds.LARGE: ColumnType.INTEGER,
+    ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER: ColumnType.INTEGER,
     ValueKinds.INTEGER | ValueKinds.REAL: ColumnType.REAL,
     ValueKinds.REAL: ColumnType.REAL,
     ValueKinds.TEXT: ColumnType.TEXT,
     ValueKinds.BLOB: ColumnType.BLOB,
 }
 _KINDS_WITHOUT_CONVERSION: Final = {
-    TargetType.INTEGER: ValueKinds.INTEGER | ValueKinds.LARGE,
+    TargetType.INTEGER: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER,
     TargetType.REAL: ValueKinds.INTEGER | ValueKinds.REAL,
-    TargetType.NUMERIC: ValueKinds.INTEGER | ValueKinds.LARGE | ValueKinds.REAL,
-    TargetType.TEXT: ValueKinds.INTEGER | ValueKinds.LARGE | ValueKinds.TEXT,
+    TargetType.NUMERIC: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER | ValueKinds.REAL,
+    TargetType.TEXT: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER | ValueKinds.TEXT,
     TargetType.BLOB: ValueKinds.BLOB,
     TargetType.OTHER: ~ValueKinds.TEXT,
 }
@@ -79,13 +79,13 @@ class ColumnValues(msgspec.Struct, frozen=True):
 
     Attributes:
         decimal_separator: The decimal separator of numbers that are still text, if the source has found it out.
-        default_value_positions: The positions of the rows that get the column's default. Their values are None.
+        row_indexes_using_default: The positions of the rows that get the column's default. Their values are None.
     """
 
     value_kinds: ValueKinds
     values: Sequence[Value]
     decimal_separator: str | None = None
-    default_value_positions: Sequence[int] = ()
+    row_indexes_using_default: Sequence[int] = ()
 
     @classmethod
     def from_values(cls, values: Sequence[Value]) -> ColumnValues:
@@ -94,7 +94,7 @@ class ColumnValues(msgspec.Struct, frozen=True):
         for python_type in types:
             kinds |= _KIND_BY_PYTHON_TYPE.get(python_type, ValueKinds.NONE)
         if int in types and any(type(one) is int and abs(one) > MAX_EXACT_INTEGER for one in values):
-            kinds |= ValueKinds.LARGE
+            kinds |= ValueKinds.LARGE_INTEGER
         return cls(kinds, values)
 
     def has_nul_character(self) -> bool:
@@ -116,12 +116,12 @@ class RowEncoder:
         value_kinds_by_column: The kinds of values in each column so far.
     """
 
-    def __init__(self, target: TargetTable, options: ReadOptions | None = None) -> None:
-        self.target_table, self._options = target, options or ReadOptions()
+    def __init__(self, target: TargetTable, options: TableLoadOptions | None = None) -> None:
+        self.target_table, self._options = target, options or TableLoadOptions()
         self._converters: dict[str, ColumnConverter | None] = {}
         self.rows = 0
         self.value_kinds_by_column: dict[str, ValueKinds] = {}
-        self._columns_with_nul: set[str] = set()
+        self._columns_with_nul_characters: set[str] = set()
 
     @property
     def user_notes(self) -> dict[str, str]:
@@ -134,7 +134,7 @@ class RowEncoder:
         for name, kinds in self.value_kinds_by_column.items():
             if ValueKinds.TEXT in kinds and kinds & (ValueKinds.INTEGER | ValueKinds.REAL):
                 notes[f"{name} mixed"] = f"Column {quote_excerpt(name)} has both numbers and text."
-            if name in self._columns_with_nul:
+            if name in self._columns_with_nul_characters:
                 notes[f"{name} NUL"] = (
                     f"Column {quote_excerpt(name)} has text with a NUL character, where SQLite's text functions stop."
                 )
@@ -147,7 +147,9 @@ class RowEncoder:
         """
         batch = {name: self._convert_column(name, column) for name, column in batch.items()}
         self.declare_columns({name: column.value_kinds for name, column in batch.items()})
-        self._columns_with_nul.update(name for name, column in batch.items() if column.has_nul_character())
+        self._columns_with_nul_characters.update(
+            name for name, column in batch.items() if column.has_nul_character()
+        )
         taken = {name: column for name, column in batch.items() if self.target_table.should_load_column(name)}
         if batch and not taken:
             raise ParameterError(
@@ -157,7 +159,7 @@ class RowEncoder:
         absent: list[int] = []
         for position, column in enumerate(taken.values()):
             values[position :: len(taken)] = column.values
-            absent += [row * len(taken) + position for row in column.default_value_positions]
+            absent += [row * len(taken) + position for row in column.row_indexes_using_default]
         if values:
             yield from self._encode_chunks(tuple(taken), values, absent)
 
@@ -215,7 +217,7 @@ class RowEncoder:
             else ColumnValues(
                 ColumnValues.from_values(values).value_kinds,
                 values,
-                default_value_positions=column.default_value_positions,
+                row_indexes_using_default=column.row_indexes_using_default,
             )
         )
 

@@ -37,13 +37,13 @@ _COMMON_BOOLEAN_VALUES: Final[dict[Value, int | None]] = {
     1: 1,
 }
 """Maps the common inputs for a BOOLEAN column to 1, 0 or NULL, so that they need no parsing."""
-_MISSING_NUMBER_PATTERN: Final = re.compile(notation.MISSING_NUMBER_PATTERN)
+_MISSING_VALUE_MARKER_PATTERN: Final = re.compile(notation.MISSING_NUMBER_PATTERN)
 _NUMBER_PATTERN_BY_DECIMAL_SEPARATOR: Final = {
     None: re.compile(notation.number_pattern(".", grouped=False), re.ASCII),
     ".": re.compile(notation.number_pattern("."), re.ASCII),
     ",": re.compile(notation.number_pattern(","), re.ASCII),
 }
-_NUMBER_CLEANUP_TABLE_BY_SEPARATOR: Final = {
+_NUMBER_TRANSLATION_BY_SEPARATOR: Final = {
     ".": str.maketrans("", "", f",{notation.THOUSANDS_SEPARATORS}"),
     ",": str.maketrans(",", ".", f".{notation.THOUSANDS_SEPARATORS}"),
 }
@@ -52,7 +52,7 @@ _SQLITE_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][
 """Matches the text that SQLite converts to a number in a column with NUMERIC affinity."""
 _INT64_LIMIT: Final = 1 << 63
 _INT64_DIGITS: Final = 19
-_decode_vector: Final = msgspec.json.Decoder(list[float]).decode
+_decode_json_float_list: Final = msgspec.json.Decoder(list[float]).decode
 
 
 class _TypeMismatchError(Exception):
@@ -189,7 +189,7 @@ class ColumnConverter:
         if _LEADING_ZERO_PATTERN.match(text):
             self._add_user_note("is numeric, so numbers such as {} lost their leading zeros.", value)
         if self._decimal_separator:
-            text = text.translate(_NUMBER_CLEANUP_TABLE_BY_SEPARATOR[self._decimal_separator])
+            text = text.translate(_NUMBER_TRANSLATION_BY_SEPARATOR[self._decimal_separator])
         return int(text) if len(text) < _INT64_DIGITS and text.isdigit() else Decimal(text)
 
     def _round_to_real(self, number: float | Decimal, value: Value) -> float:
@@ -200,7 +200,7 @@ class ColumnConverter:
         return real
 
     def _is_missing_value_marker(self, text: str) -> bool:
-        if is_missing := _MISSING_NUMBER_PATTERN.fullmatch(text.strip()) is not None:
+        if is_missing := _MISSING_VALUE_MARKER_PATTERN.fullmatch(text.strip()) is not None:
             self._add_user_note("has NULL in place of {} or a similar marker.", text)
         return is_missing
 
@@ -253,7 +253,7 @@ def _json_array_numbers(text: str) -> list[float]:
     """Parse text as a JSON array of numbers. Return an empty list if the text is anything else."""
     if text.lstrip().startswith("["):
         with contextlib.suppress(msgspec.DecodeError, UnicodeError):
-            return _decode_vector(text)
+            return _decode_json_float_list(text)
     return []
 
 

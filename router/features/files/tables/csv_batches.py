@@ -16,7 +16,7 @@ from raylite.router.features.files.tables.csv_cells import CellReader, LineReade
 from raylite.router.features.files.tables.csv_layout import CsvLayout
 from raylite.router.features.files.tables.csv_separators import choose_number_formats
 from raylite.router.features.files.tables.csv_types import ColumnProfile
-from raylite.router.features.files.tables.options import ReadOptions, TargetType, quote_excerpt
+from raylite.router.features.files.tables.options import TableLoadOptions, TargetType, quote_excerpt
 from raylite.router.features.files.tables.target import (
     TargetTable,
     check_column_count,
@@ -33,7 +33,9 @@ class CsvSource:
     Messages that tell the user what was assumed about the file are appended to `notes`.
     """
 
-    def __init__(self, file: TextFile, target: TargetTable, options: ReadOptions, notes: list[str]) -> None:
+    def __init__(
+        self, file: TextFile, target: TargetTable, options: TableLoadOptions, notes: list[str]
+    ) -> None:
         self._file, self._target_table, self._options, self._user_notes = file, target, options, notes
 
     def read_batches(
@@ -94,9 +96,9 @@ class CsvSource:
                 f"{layout.alternative_delimiter!r} also fits the first rows. "
                 "Set the delimiter with `delimiter=` or `--delimiter`."
             )
-        if title := "".join(sample[: layout.lines_before_table - skipped]).strip():
+        if title := "".join(sample[: layout.preamble_line_count - skipped]).strip():
             self._user_notes.append(
-                f"The table starts in line {layout.lines_before_table + 1}. The text "
+                f"The table starts in line {layout.preamble_line_count + 1}. The text "
                 f"above it was skipped: {quote_excerpt(title)}."
             )
         return layout

@@ -17,10 +17,10 @@ from raylite.router.features.files.tables.csv_layout import CsvError, CsvLayout
 from raylite.router.features.files.tables.options import quote_excerpt
 from raylite.router.features.files.tables.text_files import check_empty_row_limit
 
-_SAMPLE_CHARACTERS: Final = 64 << 10
-_BLOCK_CHARACTERS: Final = limits.TABLE_LOAD_CHUNK_BYTES // 2
-_COLUMNS_PER_BLOCK_SIZE_STEP: Final = 200
-"""A block of CSV text grows by `_BLOCK_CHARACTERS` for every this many columns in the file.
+_LAYOUT_SAMPLE_CHARACTERS: Final = 64 << 10
+_READ_BLOCK_CHARACTERS: Final = limits.TABLE_LOAD_CHUNK_BYTES // 2
+_COLUMNS_PER_BLOCK_SIZE_INCREASE: Final = 200
+"""A block of CSV text grows by `_READ_BLOCK_CHARACTERS` for every this many columns in the file.
 
 Wide files need larger blocks, because each column of a block has a fixed cost.
 """
@@ -50,7 +50,7 @@ class LineReader:
 
     def read_sample_lines(self) -> list[str]:
         """Read the first lines of the text, from which its layout is detected."""
-        return _LINE_PATTERN.findall(self.next_block(_SAMPLE_CHARACTERS))
+        return _LINE_PATTERN.findall(self.next_block(_LAYOUT_SAMPLE_CHARACTERS))
 
     def next_block(self, characters: int) -> str:
         """Read whole lines with a total length of about `characters`. Return "" at the end of the file."""
@@ -62,7 +62,7 @@ class LineReader:
         """Read a block of lines that contain no quote, or else the next single line."""
         if line := self._pushback_buffer.readline():
             return line
-        block = self.next_block(_SAMPLE_CHARACTERS)
+        block = self.next_block(_LAYOUT_SAMPLE_CHARACTERS)
         if (quote := block.find('"')) < 0:
             return block
         end = 1 + max(block.rfind("\n", 0, quote), block.rfind("\r", 0, quote))
@@ -89,7 +89,7 @@ class CellReader:
 
     def __init__(self, lines: LineReader, layout: CsvLayout) -> None:
         self._line_reader, self._layout = lines, layout
-        self._lines_consumed = layout.lines_before_table
+        self._lines_consumed = layout.preamble_line_count
         self._is_every_field_quoted = False
         self._parses_quotes, self._tracks_quoted_columns = (
             layout.uses_quotes is not False,
@@ -99,8 +99,8 @@ class CellReader:
         self.quoted_columns: set[int] = set()
         delimiter = re.escape(layout.delimiter)
         self._empty_row_pattern = re.compile(rf"\n(?>(?:[^\S\n]|{delimiter})*)\n")
-        self._strip_blanks_translation = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
-        lines.skip_lines(layout.lines_before_table)
+        self._blank_removal_table = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
+        lines.skip_lines(layout.preamble_line_count)
 
     def read_header(self) -> list[str]:
         """Read the names of the columns."""
@@ -114,7 +114,7 @@ class CellReader:
     def read_row_blocks(self) -> Iterator[list[Any]]:
         """Yield the rows as one Arrow array of text for each column."""
         while block := self._line_reader.next_block(
-            _BLOCK_CHARACTERS * (1 + self._layout.column_count // _COLUMNS_PER_BLOCK_SIZE_STEP)
+            _READ_BLOCK_CHARACTERS * (1 + self._layout.column_count // _COLUMNS_PER_BLOCK_SIZE_INCREASE)
         ):
             columns = [] if self._skip_blank_block(block) else self._parse_with_arrow(block)
             if columns is None:
@@ -131,9 +131,7 @@ class CellReader:
 
     def _skip_blank_block(self, block: str) -> bool:
         """Return whether a block has only empty rows. If so, add them to the count of skipped rows."""
-        if block[:100].translate(self._strip_blanks_translation) or block.translate(
-            self._strip_blanks_translation
-        ):
+        if block[:100].translate(self._blank_removal_table) or block.translate(self._blank_removal_table):
             return False
         lines = _count_lines(block)
         self.empty_row_count += lines
@@ -240,7 +238,8 @@ class CellReader:
         if len(cells) != width and (len(cells) < width or any(map(str.strip, cells[width:]))):
             raise ParameterError(
                 f"line {line} of {self._line_reader.name} has {len(cells)} {'field' if len(cells) == 1 else 'fields'} "
-                f"separated by {self._layout.delimiter!r}, but line {self._layout.lines_before_table + 1} has {width}: "
+                f"separated by {self._layout.delimiter!r}, but line "
+                f"{self._layout.preamble_line_count + 1} has {width}: "
                 f"{quote_excerpt(text.rstrip())}",
                 "Correct or remove that line. If the header or the delimiter is wrong, "
                 "set `skip_lines=` or `delimiter=` (`--skip-lines`, `--delimiter`).",

@@ -16,17 +16,17 @@ from raylite.router.features.files.tables.csv_layout import CsvLayout, is_number
 from raylite.router.features.files.tables.options import quote_excerpt
 from raylite.router.features.files.tables.target import TargetTable
 
-_FRACTION_PATTERN: Final = re.compile(r"-?\d+[.,]\d+")
+_DECIMAL_NUMBER_PATTERN: Final = re.compile(r"-?\d+[.,]\d+")
 _YEAR_PATTERN: Final = re.compile(r"(?:1[89]|2[01])\d\d")
 _NUMBER_PATTERN: Final = re.compile(r"[-+]?\d+(?:[.,]\d+)*")
-_VALUE_KIND_PATTERN: Final = re.compile(
+_EMAIL_URL_BOOL_OR_UUID_PATTERN: Final = re.compile(
     r"(?P<email>\S+@\S+\.\w+)|(?P<url>https?://\S+)|(?P<boolean>true|false)"
     r"|(?P<uuid>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})",
     re.IGNORECASE,
 )
 _MAX_CELL_CHARACTERS: Final = 200
 _HORIZONTAL_RULE_PATTERN: Final = re.compile(r"-{2,}|-+(?:\+-+)+|\|(?: *:?-{3,}:? *\|)+")
-_CLI_LINE_MODE_PATTERN: Final = re.compile(r" *[^,;\t|=]+ = ")
+_NAME_EQUALS_VALUE_LINE_PATTERN: Final = re.compile(r" *[^,;\t|=]+ = ")
 _TOTALS_ROW_LABEL_PATTERN: Final = re.compile(
     r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE
 )
@@ -43,16 +43,16 @@ def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
     alike = [
         name for name, cells in zip(header, columns, strict=True) if _looks_like_column_value(name, cells)
     ]
-    line, text = layout.lines_before_table + 1, quote_excerpt(layout.delimiter.join(header))
+    line, text = layout.preamble_line_count + 1, quote_excerpt(layout.delimiter.join(header))
     if (
         is_number(header[0])
-        or any(map(_FRACTION_PATTERN.fullmatch, header))
+        or any(map(_DECIMAL_NUMBER_PATTERN.fullmatch, header))
         or not _are_years_or_ascending_numbers(alike)
     ):
         raise ParameterError(
             f"line {line} of {file} looks like data, not like column names: {text}",
             f"{_NO_HEADER_ADVICE} If that line is the header, "
-            f"pass `skip_lines={layout.lines_before_table}` or `--skip-lines {layout.lines_before_table}`.",
+            f"pass `skip_lines={layout.preamble_line_count}` or `--skip-lines {layout.preamble_line_count}`.",
         )
     if header in rows:
         return [f"Row {rows.index(header) + 1} repeats the header, and was loaded like any row."]
@@ -112,7 +112,7 @@ def reject_cli_table_output(lines: Sequence[str], file: str) -> None:
         and lines[0].count("|") >= lines[1].count("+")
     )
     is_title = is_ruled and "|" not in lines[0] and any(set(",;\t") & set(line) for line in lines[2:3])
-    if (is_ruled and not is_title) or (filled and all(map(_CLI_LINE_MODE_PATTERN.match, filled))):
+    if (is_ruled and not is_title) or (filled and all(map(_NAME_EQUALS_VALUE_LINE_PATTERN.match, filled))):
         raise ParameterError(
             f"cannot load {file}, because it is a table that was printed for reading",
             "Print it with `--mode csv` or `--mode json`. If it is CSV, set `delimiter=` or `--delimiter`.",
@@ -127,7 +127,7 @@ def _looks_like_column_value(name: str, cells: Sequence[str]) -> bool:
 
 def _classify_cell_format(cell: str) -> str:
     """Return a cell's pattern, such as "email", or "0/0/0" for a date with slashes. Return "" for plain words."""
-    if kind := _VALUE_KIND_PATTERN.fullmatch(cell):
+    if kind := _EMAIL_URL_BOOL_OR_UUID_PATTERN.fullmatch(cell):
         return kind.lastgroup or ""
     form, numbers = _NUMBER_PATTERN.subn("0", cell)
     return form if numbers else ""

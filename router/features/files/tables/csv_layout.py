@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables.notation import MISSING_NUMBER_PATTERN
-from raylite.router.features.files.tables.options import ReadOptions
+from raylite.router.features.files.tables.options import TableLoadOptions
 from raylite.router.features.files.tables.target import TargetTable
 
 DELIMITERS: Final = ",;\t|"
@@ -24,7 +24,7 @@ _MAX_SAMPLED_CELLS_PER_ROW: Final = 1 << 15
 
 Further cells would not change the layout.
 """
-_NON_NUMERIC_COMMA_PATTERN: Final = re.compile(r"(?<!\d),|,(?!\d)")
+_COMMA_OUTSIDE_NUMBER_PATTERN: Final = re.compile(r"(?<!\d),|,(?!\d)")
 _EXCEL_SEPARATOR_LINE: Final = re.compile(r'"?sep=([ -!#-~\t])"?\s*', re.IGNORECASE)
 _NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?\d[\d.,]*\s*")
 
@@ -52,7 +52,7 @@ class CsvLayout(NamedTuple):
 
     Attributes:
         has_space_after_delimiter: A space follows each delimiter.
-        lines_before_table: The number of lines above the header, or above the first row if there is no header.
+        preamble_line_count: The number of lines above the header, or above the first row if there is no header.
         column_count: The number of columns. Trailing columns without a name or values are not counted.
         uses_quotes: Whether quotes enclose fields. None assumes that they do, although many TSV files have no quoting.
         sample_rows: The first rows, from the header on.
@@ -61,7 +61,7 @@ class CsvLayout(NamedTuple):
 
     delimiter: str
     has_space_after_delimiter: bool = False
-    lines_before_table: int = 0
+    preamble_line_count: int = 0
     column_count: int = 0
     uses_quotes: bool | None = True
     sample_rows: Sequence[Sequence[str]] = ()
@@ -96,13 +96,13 @@ class _DelimiterCandidate(NamedTuple):
     """A possible delimiter: the CSV layout that it produces, and its scores, in order of importance."""
 
     layout: CsvLayout
-    header_matches_table: bool = False
+    header_matches_target_table: bool = False
     consistent_row_fraction: float = 0
     stray_quote_count: int = 0
 
     @property
     def score(self) -> tuple[float, ...]:
-        return self.header_matches_table, self.consistent_row_fraction, -self.stray_quote_count
+        return self.header_matches_target_table, self.consistent_row_fraction, -self.stray_quote_count
 
 
 def is_number(cell: str) -> bool:
@@ -111,7 +111,7 @@ def is_number(cell: str) -> bool:
 
 
 def detect_layout(
-    lines: Sequence[str], skipped: int, options: ReadOptions, usual: str, target: TargetTable
+    lines: Sequence[str], skipped: int, options: TableLoadOptions, usual: str, target: TargetTable
 ) -> CsvLayout:
     """Detect the delimiter, the header line and the number of columns of a CSV file from a sample of its lines.
 
@@ -135,17 +135,19 @@ def detect_layout(
             if len(tied) == 1 or tied[0].column_count < 2
             else _break_delimiter_tie(tied, options, target)
         )
-    return best._replace(lines_before_table=skipped + best.lines_before_table)
+    return best._replace(preamble_line_count=skipped + best.preamble_line_count)
 
 
-def _break_delimiter_tie(tied: Sequence[CsvLayout], options: ReadOptions, target: TargetTable) -> CsvLayout:
+def _break_delimiter_tie(
+    tied: Sequence[CsvLayout], options: TableLoadOptions, target: TargetTable
+) -> CsvLayout:
     """Choose among delimiters that each split every row into the same number of fields."""
     columns = sum(not one.is_generated for one in target.columns.values())
 
     def merit(layout: CsvLayout) -> tuple[int, ...]:
         cells = [cell for row in layout.sample_rows[options.header :] for cell in row if "," in cell]
         has_decimal_commas = (
-            options.decimal != "." and cells and not any(map(_NON_NUMERIC_COMMA_PATTERN.search, cells))
+            options.decimal != "." and cells and not any(map(_COMMA_OUTSIDE_NUMBER_PATTERN.search, cells))
         )
         return (
             not options.header and layout.column_count == columns,
@@ -166,7 +168,7 @@ def _break_delimiter_tie(tied: Sequence[CsvLayout], options: ReadOptions, target
 
 
 def _evaluate_delimiter(
-    lines: Sequence[str], delimiter: str, options: ReadOptions, target: TargetTable
+    lines: Sequence[str], delimiter: str, options: TableLoadOptions, target: TargetTable
 ) -> _DelimiterCandidate:
     """Parse the sample lines with one delimiter, and return the resulting layout with its scores."""
     layout = CsvLayout(
@@ -175,17 +177,17 @@ def _evaluate_delimiter(
     rows = _sample_rows(lines, layout)
     if not rows:
         return _DelimiterCandidate(layout)
-    at = _find_table_start(rows, options, target)
+    at = _find_header_or_first_row(rows, options, target)
     rest = [cell for cell in rows[at].cells[1:] if cell]
     if delimiter != " " and rest and all(cell.startswith(" ") for cell in rest):
         layout = layout._replace(has_space_after_delimiter=True)
         rows = _sample_rows(lines, layout) or rows
-        at = _find_table_start(rows, options, target)
+        at = _find_header_or_first_row(rows, options, target)
     header, table = rows[at], rows[at:]
     used = max(max(row.non_empty_columns) + 1 for row in table) if options.header else len(header.cells)
     width = min(used, len(header.cells))
     layout = layout._replace(
-        lines_before_table=header.line_index, column_count=width, sample_rows=[row.cells for row in table]
+        preamble_line_count=header.line_index, column_count=width, sample_rows=[row.cells for row in table]
     )
     names_columns = options.header and _matches_table_columns(header, target)
     if width < 2:
@@ -201,7 +203,9 @@ def _matches_table_columns(row: _SampleRow, target: TargetTable) -> bool:
     )
 
 
-def _find_table_start(rows: Sequence[_SampleRow], options: ReadOptions, target: TargetTable) -> int:
+def _find_header_or_first_row(
+    rows: Sequence[_SampleRow], options: TableLoadOptions, target: TargetTable
+) -> int:
     """Return the position of the header, or of the first row if there is no header."""
     if options.skip_lines is not None:
         return 0

@@ -33,7 +33,7 @@ _LEADING_ZERO_PATTERN: Final = r"^-?0\d"
 _NUMBER_LIKE_PATTERN: Final = r"^(?:[$€£¥] ?)?[-+(]?\p{Nd}[\p{Nd}.,．]*(?:[)-]| ?[%$€£¥]| \pL{1,3})?$"
 _DIGITS_WITH_EXPONENT_PATTERN: Final = r"^\d+(?:[eE]\d+)?$"
 _IPV4_PATTERN: Final = r"^(?:(?:25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(?:25[0-5]|2[0-4]\d|1?\d?\d)$"
-_ZERO_FRACTION_PATTERN: Final = r"^[-+]?\d+(?:[.,]000)?$"
+_DIGITS_WITH_OPTIONAL_000_PATTERN: Final = r"^[-+]?\d+(?:[.,]000)?$"
 _LONG_NUMBER_PATTERN: Final = r"^[-+]?[^eE]{16}|[eE][-+]?\d{3}"
 _NUMBER_SEPARATOR_PATTERN: Final = re.compile(f"[.,{THOUSANDS_SEPARATORS}]")
 _NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC)
@@ -96,19 +96,19 @@ class ColumnProfile:
             self.possible_number_formats = (
                 set()
             )  # the cells are passed on as text, for `RowEncoder` to convert
-        self.value_count = self.cells_with_comma_count = self._row_count = self._missing_marker_count = (
-            self._number_like_count
-        ) = 0
+        self.value_count = self.cells_with_comma_count = self._row_count = (
+            self._missing_value_marker_count
+        ) = self._number_like_cell_count = 0
         self.has_cell_with_period = self.has_nonzero_digits_after_separator = (
-            self._has_single_decimal_place
+            self._has_cell_with_one_decimal_place
         ) = False
-        self._has_minus_sign = self._has_plus_sign = self._has_leading_zero = self._has_inexact_integer = (
-            self._overflows_int64
-        ) = False
+        self._has_minus_sign = self._has_plus_sign = self._has_leading_zero = (
+            self._has_integer_too_large_for_real
+        ) = self._overflows_int64 = False
         self._may_be_alphanumeric_codes = self._may_be_ip_addresses = True
         self._cell_lengths: set[int] = set()
         self._first_value = self._version_like_cell = ""
-        self.non_integer_example = self._mismatch_description = self._first_cell_losing_precision = ""
+        self.non_integer_example = self._non_numeric_cell_description = self._first_cell_losing_precision = ""
 
     def observe_cells(self, cells: Any) -> None:
         """Update the profile with the column's next cells."""
@@ -117,22 +117,22 @@ class ColumnProfile:
             self._first_value = cells.drop_null()[0].as_py()
         if self._has_leading_zero and not self.must_be_numeric:
             return
-        is_noted = self._mismatch_description and 2 * self._number_like_count < self.value_count
+        is_noted = self._non_numeric_cell_description and 2 * self._number_like_cell_count < self.value_count
         if not self.possible_number_formats and (self.target_type is not None or is_noted):
             return
-        cleaned = _clean_cells(cells)
+        cleaned = _trim_and_nullify_missing_cells(cells)
         self.value_count += len(cleaned) - cleaned.null_count
-        self._missing_marker_count += cleaned.null_count - cells.null_count
+        self._missing_value_marker_count += cleaned.null_count - cells.null_count
         if cleaned.null_count == len(cleaned):
             return
         fitting = self._matching_number_formats(cleaned)
         if self.possible_number_formats and not fitting:
-            self._mismatch_description = self._describe_mismatch(cleaned, first_row)
+            self._non_numeric_cell_description = self._describe_non_numeric_cell(cleaned, first_row)
             if self.target_type is not None:
-                raise type_mismatch_error(self.name, self.target_type, self._mismatch_description)
+                raise type_mismatch_error(self.name, self.target_type, self._non_numeric_cell_description)
         self.possible_number_formats = fitting
         if not fitting:
-            self._number_like_count += compute.sum(
+            self._number_like_cell_count += compute.sum(
                 compute.match_substring_regex(cleaned, _NUMBER_LIKE_PATTERN)
             ).as_py()
         elif NumberFormat.HEX_BLOB not in fitting:
@@ -152,7 +152,7 @@ class ColumnProfile:
         }
 
     def _observe_numbers(self, cleaned: Any, first_row: int) -> None:
-        self._number_like_count += len(cleaned) - cleaned.null_count
+        self._number_like_cell_count += len(cleaned) - cleaned.null_count
         self._has_leading_zero = self._has_leading_zero or _any_true(
             compute.match_substring_regex(cleaned, _LEADING_ZERO_PATTERN)
         )
@@ -170,12 +170,13 @@ class ColumnProfile:
             )
             self._may_be_ip_addresses = self._may_be_ip_addresses and _all_match(cleaned, _IPV4_PATTERN)
             self.has_nonzero_digits_after_separator = (
-                self.has_nonzero_digits_after_separator or not _all_match(cleaned, _ZERO_FRACTION_PATTERN)
+                self.has_nonzero_digits_after_separator
+                or not _all_match(cleaned, _DIGITS_WITH_OPTIONAL_000_PATTERN)
             )
         if (
             self.target_type is None
             and self.has_cell_with_period
-            and not (self._version_like_cell and self._has_single_decimal_place)
+            and not (self._version_like_cell and self._has_cell_with_one_decimal_place)
         ):
             self._detect_version_numbers(cleaned)
         self._may_be_alphanumeric_codes = self._may_be_alphanumeric_codes and (
@@ -198,7 +199,7 @@ class ColumnProfile:
             zeros = cleaned.filter(compute.ends_with(cleaned, "0"))
             found = zeros.filter(compute.match_substring_regex(zeros, r"^\d{1,4}\.[1-9]0$"))
             self._version_like_cell = found[0].as_py() if len(found) else ""
-        self._has_single_decimal_place = self._has_single_decimal_place or _any_true(
+        self._has_cell_with_one_decimal_place = self._has_cell_with_one_decimal_place or _any_true(
             compute.match_like(cleaned, "%._")
         )
 
@@ -211,9 +212,11 @@ class ColumnProfile:
         ):
             digits = re.sub(r"\D", "", cell).lstrip("0")
             number = int(digits[:20] or 0)
-            self._has_inexact_integer = self._has_inexact_integer or float(number) != number
+            self._has_integer_too_large_for_real = (
+                self._has_integer_too_large_for_real or float(number) != number
+            )
             self._overflows_int64 = self._overflows_int64 or number > (1 << 63) - (cell[0] != "-")
-            if self._has_inexact_integer and not self._first_cell_losing_precision:
+            if self._has_integer_too_large_for_real and not self._first_cell_losing_precision:
                 self._first_cell_losing_precision = cell
         elif not self._first_cell_losing_precision and (
             len(cell.strip("+-0.,")) > MAX_REAL_DIGITS + 1 or "e" in cell.lower()
@@ -222,7 +225,7 @@ class ColumnProfile:
                 cell if loses_digits_as_real(_NUMBER_SEPARATOR_PATTERN.sub("", cell)) else ""
             )
 
-    def _describe_mismatch(self, cleaned: Any, first_row: int) -> str:
+    def _describe_non_numeric_cell(self, cleaned: Any, first_row: int) -> str:
         """Describe, for a message, the cell that ruled out the column's last possible number format."""
         matches = {
             one: compute.match_substring_regex(cleaned, _PATTERN_BY_NUMBER_FORMAT[one])
@@ -249,7 +252,9 @@ class ColumnProfile:
         """Whether to load the column as numbers: the target type requires it, or no cell would lose information."""
         if self.must_be_numeric or not self.possible_number_formats - {NumberFormat.HEX_BLOB}:
             return self.must_be_numeric
-        is_too_long = self._overflows_int64 or (self._has_inexact_integer and not self.may_be_integers)
+        is_too_long = self._overflows_int64 or (
+            self._has_integer_too_large_for_real and not self.may_be_integers
+        )
         is_phone_number = self.may_be_integers and self._has_plus_sign and not self._has_minus_sign
         return self.value_count > 0 and not (
             self._has_leading_zero or is_too_long or is_phone_number or self._may_be_identifiers
@@ -267,10 +272,10 @@ class ColumnProfile:
         name = quote_excerpt(self.name)
         if self.chosen_number_format is NumberFormat.HEX_BLOB:
             yield f"Column {name} was read as BLOBs in hexadecimal, such as {quote_excerpt(self._first_value)}."
-        elif self.chosen_number_format is not None and not self._needs_converter:
-            if self._missing_marker_count:
+        elif self.chosen_number_format is not None and not self._needs_column_converter:
+            if self._missing_value_marker_count:
                 yield f"Column {name} has NULL in place of NA or a similar marker."
-            if self._version_like_cell and self._has_single_decimal_place:
+            if self._version_like_cell and self._has_cell_with_one_decimal_place:
                 yield (
                     f"Column {name} has {quote_excerpt(self._version_like_cell)}, which lost its zero. "
                     f"If it is a version, pass {format_type_option(self.name, 'TEXT')}."
@@ -284,11 +289,11 @@ class ColumnProfile:
         ):
             yield note
         elif (
-            self._mismatch_description
+            self._non_numeric_cell_description
             and not self._has_leading_zero
-            and 2 * self._number_like_count >= self.value_count
+            and 2 * self._number_like_cell_count >= self.value_count
         ):
-            yield f"Column {name} is TEXT, because {self._mismatch_description}."
+            yield f"Column {name} is TEXT, because {self._non_numeric_cell_description}."
         elif self._may_be_identifiers and not self._has_leading_zero:
             yield (
                 f"Column {name} is TEXT, because {self.non_integer_example}, which may be a code. "
@@ -296,7 +301,7 @@ class ColumnProfile:
             )
 
     @property
-    def _needs_converter(self) -> bool:
+    def _needs_column_converter(self) -> bool:
         """Whether to pass the cells to `ColumnConverter` as text, because the target type may alter or reject some."""
         may_have_fraction = self.target_type is TargetType.INTEGER and not self.has_integer_format
         return self.must_be_numeric and (
@@ -313,7 +318,7 @@ class ColumnProfile:
 
     def convert_cells(self, cells: Any) -> ColumnValues:
         """Convert text cells to SQLite values, using the column's chosen number format."""
-        if self.chosen_number_format is None or self._needs_converter:
+        if self.chosen_number_format is None or self._needs_column_converter:
             kinds = ValueKinds.TEXT if cells.null_count < len(cells) else ValueKinds.NONE
             decimal = (
                 None
@@ -326,14 +331,17 @@ class ColumnProfile:
         if self.chosen_number_format is NumberFormat.HEX_BLOB:
             return ColumnValues(
                 ValueKinds.BLOB,
-                [None if one is None else parse_hex_blob(one) for one in _clean_cells(cells).to_pylist()],
+                [
+                    None if one is None else parse_hex_blob(one)
+                    for one in _trim_and_nullify_missing_cells(cells).to_pylist()
+                ],
             )
-        if self.chosen_number_format not in DECIMAL_COMMA_FORMATS and not self._missing_marker_count:
+        if self.chosen_number_format not in DECIMAL_COMMA_FORMATS and not self._missing_value_marker_count:
             with contextlib.suppress(pa.ArrowInvalid):  # most numbers need no rewriting
                 return self._cast_to_numbers(cells)
         group = "." if self.chosen_number_format in DECIMAL_COMMA_FORMATS else ","
         cells = compute.replace_substring_regex(
-            _clean_cells(cells), rf"^\+|[{group}{THOUSANDS_SEPARATORS}]", ""
+            _trim_and_nullify_missing_cells(cells), rf"^\+|[{group}{THOUSANDS_SEPARATORS}]", ""
         )
         return self._cast_to_numbers(compute.replace_substring(cells, ",", "."))
 
@@ -343,7 +351,7 @@ class ColumnProfile:
         return convert_integers(cells.cast(pa.int64()))
 
 
-def _clean_cells(cells: Any) -> Any:
+def _trim_and_nullify_missing_cells(cells: Any) -> Any:
     """Trim the cells, and replace those that stand for a missing number by NULL."""
     if _are_digits(cells):
         return cells

@@ -26,12 +26,12 @@ from raylite.router.features.files.tables.conversion import rounding_warning_tex
 from raylite.router.features.files.tables.json_envelopes import JsonObject, unwrap_rows
 from raylite.router.features.files.tables.notation import MAX_REAL_DIGITS, loses_digits_as_real
 from raylite.router.features.files.tables.notes import encoded_blob_warning, non_iso_date_warning
-from raylite.router.features.files.tables.options import ReadOptions, TargetType, quote_excerpt
+from raylite.router.features.files.tables.options import TableLoadOptions, TargetType, quote_excerpt
 from raylite.router.features.files.tables.target import TargetTable, check_column_count, check_column_names
 from raylite.router.features.files.tables.text_files import TextFile, check_empty_row_limit
 
-_BLOCK_CHARACTERS: Final = limits.TABLE_LOAD_CHUNK_BYTES // 2
-_INCOMPLETE_TOKEN_CHARACTERS: Final = 16
+_READ_BLOCK_CHARACTERS: Final = limits.TABLE_LOAD_CHUNK_BYTES // 2
+_MAX_INCOMPLETE_TOKEN_CHARACTERS: Final = 16
 """A syntax error within this many characters of the buffer's end may come from a token that is still incomplete."""
 _NON_WHITESPACE_PATTERN: Final = re.compile(r"[^ \t\r\n\ufeff]")
 _EXPECTED_STRUCTURE_ADVICE: Final = (
@@ -66,7 +66,7 @@ _decode_json_at_offset: Final = json.JSONDecoder(
 class _JsonScanner:
     """Parses JSON objects from a text stream, using a buffer of bounded size.
 
-    `position` counts the characters consumed.
+    `consumed_character_count` counts the characters consumed.
     """
 
     def __init__(self, text: TextIO, name: str) -> None:
@@ -79,7 +79,7 @@ class _JsonScanner:
         )
 
     @property
-    def position(self) -> int:
+    def consumed_character_count(self) -> int:
         return self._characters_before_buffer + self._buffer_offset
 
     def read_records(self) -> Iterator[JsonObject]:
@@ -113,9 +113,9 @@ class _JsonScanner:
             try:
                 record, self._buffer_offset = _decode_json_at_offset(self._buffer, self._buffer_offset)
             except json.JSONDecodeError as error:
-                is_cut = error.pos > len(self._buffer) - _INCOMPLETE_TOKEN_CHARACTERS or error.msg.startswith(
-                    "Unterminated"
-                )
+                is_cut = error.pos > len(
+                    self._buffer
+                ) - _MAX_INCOMPLETE_TOKEN_CHARACTERS or error.msg.startswith("Unterminated")
                 if not (is_cut and self._fill_buffer()):
                     raise self._syntax_error(error.msg.removesuffix(" at"), error.pos) from None
             except _RepeatedKeyError as error:
@@ -145,12 +145,12 @@ class _JsonScanner:
                 "characters",
                 _EXPECTED_STRUCTURE_ADVICE,
             )
-        more = self._text_stream.read(max(_BLOCK_CHARACTERS, pending))
+        more = self._text_stream.read(max(_READ_BLOCK_CHARACTERS, pending))
         if more:
             self._buffer_start_line_number += self._buffer.count("\n", 0, self._buffer_offset)
             self._buffer, self._characters_before_buffer, self._buffer_offset = (
                 self._buffer[self._buffer_offset :] + more,
-                self.position,
+                self.consumed_character_count,
                 0,
             )
         return bool(more)
@@ -171,7 +171,7 @@ class _JsonScanner:
 
 
 def read_json_batches(
-    file: TextFile, target: TargetTable, options: ReadOptions, notes: list[str], *, is_document: bool
+    file: TextFile, target: TargetTable, options: TableLoadOptions, notes: list[str], *, is_document: bool
 ) -> Iterator[ColumnBatch]:
     """Yield a JSON file's rows as batches. Except in JSON Lines, a single top-level object may wrap the rows."""
     with file.open() as text:
@@ -182,16 +182,19 @@ def read_json_batches(
         columns = _BatchBuilder(target, options, notes)
         block: list[JsonObject] = []
         keys: set[str] = set()
-        end, empty = _BLOCK_CHARACTERS, 0
+        end, empty = _READ_BLOCK_CHARACTERS, 0
         for record in unwrap_rows(scanner.read_records(), target, options.key, notes, is_object=is_object):
             if record:
                 block.append(record)
                 keys.update(record)
             else:
                 empty += 1
-            if scanner.position > end or len(block) * len(keys) > limits.TABLE_LOAD_CHUNK_VALUES:
+            if (
+                scanner.consumed_character_count > end
+                or len(block) * len(keys) > limits.TABLE_LOAD_CHUNK_VALUES
+            ):
                 yield columns.build_batch(block)
-                block, keys, end = [], set(), scanner.position + _BLOCK_CHARACTERS
+                block, keys, end = [], set(), scanner.consumed_character_count + _READ_BLOCK_CHARACTERS
                 check_empty_row_limit(file.name, empty, columns.rows)
                 file.report_progress()
         yield columns.build_batch(block)
@@ -203,7 +206,7 @@ def read_json_batches(
 class _BatchBuilder:
     """Converts JSON objects to batches of columns. Keys that differ only in case are one column, as in SQLite."""
 
-    def __init__(self, target: TargetTable, options: ReadOptions, notes: list[str]) -> None:
+    def __init__(self, target: TargetTable, options: TableLoadOptions, notes: list[str]) -> None:
         self._target_table, self._options, self._user_notes = target, options, notes
         self._columns_by_key: dict[str, _JsonColumnDecoder] = {}
         self._columns_by_casefolded_name: dict[bytes, _JsonColumnDecoder] = {}
@@ -226,7 +229,7 @@ class _BatchBuilder:
             values = column.convert(found, self.rows + 1)
             if (existing := self._target_table.column(column.name)) and existing.has_default:
                 absent = [at for at, one in enumerate(records) if one.keys().isdisjoint(keys)]
-                values = ColumnValues(values.value_kinds, values.values, default_value_positions=absent)
+                values = ColumnValues(values.value_kinds, values.values, row_indexes_using_default=absent)
             batch[column.name] = values
         self.rows += len(records)
         return batch
@@ -283,7 +286,7 @@ class _JsonColumnDecoder:
             found = self._decode_numbers(found)
         if (
             types - {msgspec.Raw} <= SQLITE_VALUE_TYPES
-            and ValueKinds.LARGE not in (values := ColumnValues.from_values(found)).value_kinds
+            and ValueKinds.LARGE_INTEGER not in (values := ColumnValues.from_values(found)).value_kinds
         ):
             return values
         try:
@@ -297,14 +300,14 @@ class _JsonColumnDecoder:
     def _decode_numbers(self, found: list[Any]) -> list[Any]:
         """Convert the numbers that the parser left as raw JSON text. A TEXT column keeps their digits."""
         if self._target_type is TargetType.TEXT:
-            return [_number_text(one) if type(one) is msgspec.Raw else one for one in found]
+            return [_raw_json_number_to_text(one) if type(one) is msgspec.Raw else one for one in found]
         numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
         if _LONG_NUMBER_PATTERN.search(
             joined := b" ".join([b"", *numbers])
         ) or _LARGE_EXPONENT_PATTERN.search(joined.lower()):
             if self._target_type in (TargetType.INTEGER, TargetType.NUMERIC):
                 found = [_to_exact_integer(one) if type(one) is msgspec.Raw else one for one in found]
-            written = (_number_text(one) for one in found if type(one) is msgspec.Raw)
+            written = (_raw_json_number_to_text(one) for one in found if type(one) is msgspec.Raw)
             if not self._has_warned_about_rounding and (
                 rounded := next(filter(loses_digits_as_real, written), "")
             ):
@@ -359,7 +362,7 @@ def _decode_blob(value: Any, *, has_byte_arrays: bool) -> bytes | None:
         return None
 
 
-def _number_text(number: msgspec.Raw) -> str:
+def _raw_json_number_to_text(number: msgspec.Raw) -> str:
     return bytes(number).decode()
 
 
@@ -367,7 +370,7 @@ def _to_exact_integer(number: msgspec.Raw) -> int | msgspec.Raw:
     """Return a long whole number such as 9007199254740993.0 as an integer, because a float would round it."""
     if len(number) <= MAX_REAL_DIGITS:
         return number
-    whole, _, fraction = _number_text(number).partition(".")
+    whole, _, fraction = _raw_json_number_to_text(number).partition(".")
     return (
         int(whole)
         if fraction and not fraction.strip("0") and len(whole) <= _MAX_INTEGER_CHARACTERS

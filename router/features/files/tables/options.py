@@ -12,7 +12,7 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import ColumnType, casefold_identifier
 
 _DELIMITER_BY_ALIAS: Final = {"tab": "\t", "\\t": "\t"}
-_EXCERPT_CHARACTERS: Final = 60
+_MAX_QUOTED_EXCERPT_CHARACTERS: Final = 60
 
 
 class TargetType(enum.StrEnum):
@@ -65,7 +65,7 @@ class Loaded(msgspec.Struct, frozen=True):
     served_by: str
 
 
-class ReadOptions(msgspec.Struct):
+class TableLoadOptions(msgspec.Struct):
     """The arguments of `Database.load` that say how to read the source. Invalid ones raise `ParameterError`."""
 
     kind: str | None = None
@@ -124,4 +124,8 @@ def format_type_option(column: str, kind: str) -> str:
 
 def quote_excerpt(text: str) -> str:
     """Quote a user's text for a message, shortened and with control characters escaped."""
-    return repr(text) if len(text) <= _EXCERPT_CHARACTERS else f"{text[:_EXCERPT_CHARACTERS]!r}..."
+    return (
+        repr(text)
+        if len(text) <= _MAX_QUOTED_EXCERPT_CHARACTERS
+        else f"{text[:_MAX_QUOTED_EXCERPT_CHARACTERS]!r}..."
+    )

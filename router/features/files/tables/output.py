@@ -31,7 +31,7 @@ class TableOutput:
 
     def __init__(self, path: Path, table_format: Format, stop: CancellationToken) -> None:
         self._path, self._format, self._cancellation_token = path, table_format, stop
-        self._open_files = contextlib.ExitStack()
+        self._file_exit_stack = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as undo:
@@ -42,19 +42,19 @@ class TableOutput:
 
     def __exit__(self, *_: object) -> None:
         with self._cleanup, contextlib.suppress(OSError):  # files are open here only after an earlier error
-            self._open_files.close()
+            self._file_exit_stack.close()
 
     def start(self, table: TargetTable, columns: Sequence[str], escape_formulas: bool) -> None:
         """Create the file and write what precedes the rows."""
         with translate_file_errors(self._path):
-            self._raw_file = self._open_files.enter_context(self._temporary_path.open("xb"))
+            self._raw_file = self._file_exit_stack.enter_context(self._temporary_path.open("xb"))
             file: BinaryIO = self._raw_file
             if self._path.suffix.lower() == ".gz":
-                file = self._open_files.enter_context(open_gzip_writer(file))
+                file = self._file_exit_stack.enter_context(open_gzip_writer(file))
             if self._format is Format.PARQUET:
                 found = {name: table.column(name) for name in columns}
                 declared = {name: (one and one.affinity) or ColumnType.ANY for name, one in found.items()}
-                spool = self._open_files.enter_context(
+                spool = self._file_exit_stack.enter_context(
                     tempfile.TemporaryFile(dir=self._temporary_path.parent)  # noqa: SIM115
                 )
                 self._writer = ParquetWriter(file, declared, spool)
@@ -75,5 +75,5 @@ class TableOutput:
         """Complete the file and move it to its path, or copy it to the pipe. Return its size."""
         with translate_file_errors(self._path):
             self._writer.finish(self._cancellation_token.raise_if_cancelled_or_expired)
-            self._open_files.close()
+            self._file_exit_stack.close()
         return self._destination.move_into_place(self._temporary_path)

@@ -22,10 +22,10 @@ from raylite.router.features.files.tables.arrow_sizes import (
 from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.options import quote_excerpt
 
-_BUFFER_BYTES: Final = 64 << 10
+_READ_BUFFER_BYTES: Final = 64 << 10
 _MAX_DECODED_BYTES_PER_READ: Final = 16 << 20
 """The size limit for the rows of one read, assuming that each row has the largest values of its row group."""
-_SAMPLE_ROWS: Final = 256
+_VALUE_SIZE_SAMPLE_ROWS: Final = 256
 _BYTES_PER_NUMERIC_VALUE: Final = 8
 _VALUE_OVERHEAD_BYTES: Final = 5
 """An upper bound on the bytes that the length of a text value and its null flag take in a Parquet page."""
@@ -73,7 +73,7 @@ class ParquetFile:
     def _open_reader(self, int96_unit: str = "us", read_dictionary: Any = None) -> Any:
         """Open an Arrow reader. With the unit "ns", INT96 timestamps wrap around outside the years 1677 to 2262."""
         return pyarrow.parquet.ParquetFile(
-            self._file, metadata=self._metadata, buffer_size=_BUFFER_BYTES, pre_buffer=False,
+            self._file, metadata=self._metadata, buffer_size=_READ_BUFFER_BYTES, pre_buffer=False,
             page_checksum_verification=True, coerce_int96_timestamp_unit=int96_unit, read_dictionary=read_dictionary,
         )  # fmt: skip
 
@@ -177,7 +177,7 @@ def _sample_largest_value_bytes(reader: Any, group: int, chunk: Any) -> int:
     """Return the size of the largest text in a column chunk's dictionary, or else among its first values."""
     if chunk.physical_type != "BYTE_ARRAY" or _has_only_nulls(chunk):
         return 0
-    for rows, reads in ((1, 1), (_SAMPLE_ROWS, None)):  # the first rows may be empty
+    for rows, reads in ((1, 1), (_VALUE_SIZE_SAMPLE_ROWS, None)):  # the first rows may be empty
         for batch in itertools.islice(_read_row_group(reader, group, rows, [chunk.path_in_schema]), reads):
             if width := max(
                 (largest_value_bytes(leaf) for one in batch.columns for leaf in leaf_arrays(one)), default=0

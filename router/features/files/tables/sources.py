@@ -15,7 +15,7 @@ from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.csv_batches import CsvSource
 from raylite.router.features.files.tables.formats import Format, choose_load_format, require_files_extra
 from raylite.router.features.files.tables.json_batches import read_json_batches
-from raylite.router.features.files.tables.options import ReadOptions
+from raylite.router.features.files.tables.options import TableLoadOptions
 from raylite.router.features.files.tables.target import TargetTable
 from raylite.router.features.files.tables.text_files import TextFile
 from raylite.router.features.files.transfer.common import Step
@@ -44,7 +44,7 @@ _UNSUPPORTED_FILE_SIGNATURES: Final = (
     ),
     ((b"```",), "a Markdown code block", "Remove the lines with backticks."),
 )
-_FORMATS_BY_OPTION: Final = {
+_APPLICABLE_FORMATS_BY_OPTION: Final = {
     "delimiter": (Format.CSV, Format.TSV),
     "quotes": (Format.CSV, Format.TSV),
     "header": (Format.CSV, Format.TSV, Format.XLSX),
@@ -54,13 +54,15 @@ _FORMATS_BY_OPTION: Final = {
 }
 
 
-class SourceReader:
+class TableSourceReader:
     """Reads the source of `Database.load`, which is a file, a data frame or Arrow data, as batches of rows.
 
     `report` receives progress and may raise. `user_notes` collects the assumptions to tell the user about.
     """
 
-    def __init__(self, target: TargetTable, options: ReadOptions, report: Callable[[Step], None]) -> None:
+    def __init__(
+        self, target: TargetTable, options: TableLoadOptions, report: Callable[[Step], None]
+    ) -> None:
         self._target_table, self._options, self._on_progress = target, options, report
         self._arrow_source = ArrowSource(target, options)
         self.user_notes: list[str] = []
@@ -139,8 +141,8 @@ class SourceReader:
 
     def _check_options(self, found: Format | None, what: str) -> None:
         """Refuse an option that would have no effect on this source."""
-        defaults = ReadOptions()
-        for option, formats in _FORMATS_BY_OPTION.items():
+        defaults = TableLoadOptions()
+        for option, formats in _APPLICABLE_FORMATS_BY_OPTION.items():
             if found not in formats and getattr(self._options, option) != getattr(defaults, option):
                 raise ParameterError(f"the option `{option}` applies to {', '.join(formats)}, not to {what}")
 

@@ -13,15 +13,15 @@ from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features import vectors
 from raylite.policies.features.table_load import ColumnType, casefold_identifier
 from raylite.policies.query import Value
-from raylite.router.features.files.tables.options import ReadOptions, TargetType, quote_excerpt
+from raylite.router.features.files.tables.options import TableLoadOptions, TargetType, quote_excerpt
 
-COLUMNS_SQL: Final = f"""
+DESCRIBE_COLUMNS_SQL: Final = f"""
     SELECT name, type, dflt_value IS NOT NULL, hidden, name IN (
         SELECT c.name FROM pragma_index_list(?1) AS i, pragma_index_info(i.name) AS c
         WHERE i.name GLOB '{vectors.VECTOR_OBJECT_PREFIX}*_anchor'
     ) FROM pragma_table_xinfo(?1) WHERE hidden != 1"""
 _MAX_COLUMNS_IN_MESSAGE: Final = 12
-_AFFINITIES: Final = (
+_SQLITE_AFFINITY_RULES: Final = (
     (("INT",), ColumnType.INTEGER),
     (("CHAR", "CLOB", "TEXT"), ColumnType.TEXT),
     (("BLOB",), ColumnType.BLOB),
@@ -65,7 +65,9 @@ class Column(msgspec.Struct, frozen=True):
     def affinity(self) -> ColumnType | None:
         """The type that SQLite converts values to, or None if the column has no type or is NUMERIC, such as DATE."""
         declared = self.declared_type.upper()
-        return next((kind for words, kind in _AFFINITIES if any(one in declared for one in words)), None)
+        return next(
+            (kind for words, kind in _SQLITE_AFFINITY_RULES if any(one in declared for one in words)), None
+        )
 
 
 class TargetTable:
@@ -75,7 +77,7 @@ class TargetTable:
     """
 
     def __init__(self, table: str, described: Iterable[Sequence[Value]]) -> None:
-        """Build the table's columns from `described`, the result rows of `COLUMNS_SQL`."""
+        """Build the table's columns from `described`, the result rows of `DESCRIBE_COLUMNS_SQL`."""
         self.table_name = table
         self.columns = {
             casefold_identifier(str(name)): Column(str(name), str(declared), *map(bool, flags))
@@ -86,7 +88,7 @@ class TargetTable:
         """Return the column of this name, or None if there is none."""
         return self.columns.get(casefold_identifier(name))
 
-    def target_type_for(self, name: str, options: ReadOptions) -> TargetType | None:
+    def target_type_for(self, name: str, options: TableLoadOptions) -> TargetType | None:
         """Return the type that a source column must be converted to, or None if it is inferred from the values."""
         column = self.column(name)
         return options.requested_column_type(name) or (column.target_type if column else None)

@@ -14,8 +14,8 @@ from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.tables.options import quote_excerpt
 from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing_reader
 
-_BLOCK_BYTES: Final = 1 << 20
-_HEAD_BYTES: Final = 4096
+_READ_BLOCK_BYTES: Final = 1 << 20
+_FORMAT_DETECTION_BYTES: Final = 4096
 _ALLOWED_EMPTY_ROWS: Final = 1 << 21
 """The number of empty rows that are allowed in any file: twice the maximum number of rows of an Excel sheet."""
 _BYTE_ORDER_MARKS: Final = (
@@ -28,7 +28,7 @@ _BYTE_ORDER_MARKS: Final = (
 _WINDOWS_ENCODINGS: Final = [f"cp{number}" for number in (*range(1250, 1259), 874, 932, 949, 950)] + [
     "gb18030"
 ]
-_NOT_CP1252_PATTERN: Final = re.compile(
+_MISREAD_AS_CP1252_PATTERN: Final = re.compile(
     r"[^\0-\x7f\xa0]{4}|(?<![A-Za-z])[À-ÿ]{2,}(?![A-Za-z])|[a-z][À-ÖØ-ÞŠŽŸŒ]|[ƒˆ˜†‡¤¦¨¬¯¸\ufffd]"
     r"|[A-Za-z][‚„‹¡¢£¥¶¿¼½¾]|[¹³¼¾][A-Za-zÀ-ÖØ-öø-ÿ]|[A-Za-z][“•™][A-Za-z]"
 )
@@ -52,7 +52,7 @@ class TextFile:
     def read_first_bytes(self) -> bytes:
         """Return the first bytes, decompressed."""
         with self._open_bytes() as file:
-            return file.read(_HEAD_BYTES)
+            return file.read(_FORMAT_DETECTION_BYTES)
 
     def choose_encoding(self, given: str | None, notes: list[str]) -> None:
         """Choose the encoding for `open`. Raise `ParameterError` if the text is neither Unicode nor Western."""
@@ -105,7 +105,7 @@ class TextFile:
         decoder, line = codecs.getincrementaldecoder(encoding)(), 1
         with self._open_bytes() as file:
             while True:
-                block = file.read(_BLOCK_BYTES)
+                block = file.read(_READ_BLOCK_BYTES)
                 try:
                     line += decoder.decode(block, final=not block).count("\n")
                 except UnicodeDecodeError as error:
@@ -119,11 +119,11 @@ class TextFile:
     def _check_plausible_cp1252(self, line: int) -> None:
         """Raise an error unless the whole file is plausible as text in the Windows-1252 encoding."""
         with self._open_bytes() as file:
-            while block := file.read(_BLOCK_BYTES):
+            while block := file.read(_READ_BLOCK_BYTES):
                 self._on_progress(0)
                 if block.isascii():
                     continue
-                if _NOT_CP1252_PATTERN.search(
+                if _MISREAD_AS_CP1252_PATTERN.search(
                     block.decode("cp1252", "replace")
                 ) or _UTF8_MULTIBYTE_PATTERN.search(block):
                     raise ParameterError(

@@ -12,7 +12,7 @@ import msgspec
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import CHUNK_LENGTH_FIELD_BYTES, ColumnType
 from raylite.policies.query import Value
-from raylite.router.features.files.tables.batches import BLOB_PREFIX, ColumnValues, ValueKinds
+from raylite.router.features.files.tables.batches import HEX_BLOB_PREFIX, ColumnValues, ValueKinds
 from raylite.router.features.files.tables.options import quote_excerpt
 
 Rows = Sequence[Sequence[Value]]
@@ -58,7 +58,7 @@ class CsvWriter:
                 value = f"'{value}"
             return '"' + value.replace('"', '""') + '"' if _NEEDS_QUOTES_PATTERN.search(value) else value
         if isinstance(value, bytes):
-            return BLOB_PREFIX + value.hex()
+            return HEX_BLOB_PREFIX + value.hex()
         return "" if value is None else repr(value)
 
 
@@ -87,7 +87,7 @@ class JsonWriter:
 
 def _json_value(value: Value) -> object:
     if isinstance(value, bytes):
-        return BLOB_PREFIX + value.hex()
+        return HEX_BLOB_PREFIX + value.hex()
     if isinstance(value, float) and math.isinf(value):
         return msgspec.Raw(b"9e999" if value > 0 else b"-9e999")  # as SQLite's JSON functions write it
     return value
@@ -115,7 +115,7 @@ class ParquetWriter:
                 self._value_kinds_by_column[name] | ColumnValues.from_values(values).value_kinds
             )
             if kinds and kinds.column_type is ColumnType.ANY:
-                found = [f"{one.name}".replace("LARGE", "INTEGER beyond 2^53") for one in kinds]
+                found = [f"{one.name}".replace("LARGE_INTEGER", "INTEGER beyond 2^53") for one in kinds]
                 raise ParameterError(
                     f"column {quote_excerpt(name)} has values of several types ({', '.join(found)}), "
                     "but a Parquet column has one type",

@@ -29,7 +29,7 @@ from raylite.router.features.files.tables.batches import (
 )
 from raylite.router.features.files.tables.csv_layout import CsvLayout
 from raylite.router.features.files.tables.notes import non_iso_date_warning
-from raylite.router.features.files.tables.options import ReadOptions, TargetType, quote_excerpt
+from raylite.router.features.files.tables.options import TableLoadOptions, TargetType, quote_excerpt
 from raylite.router.features.files.tables.target import (
     TargetTable,
     check_column_count,
@@ -38,11 +38,11 @@ from raylite.router.features.files.tables.target import (
 )
 from raylite.router.features.files.tables.xlsx_cells import Cell, Sheet, Workbook, open_workbook
 
-_SAMPLE_ROWS: Final = 200
-_SAMPLE_CHARACTERS: Final = 200
+_HEADER_DETECTION_ROWS: Final = 200
+_MAX_SAMPLED_CELL_CHARACTERS: Final = 200
 _EXCEL_1900_LEAP_DAY_SERIAL: Final = 60
 """Excel's serial number for 29 February 1900, a day that exists only in Excel."""
-_FORMAT_LITERALS_PATTERN: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].')
+_NUMBER_FORMAT_LITERALS_PATTERN: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].')
 _ZERO_PADDED_FORMAT_PATTERN: Final = re.compile(r"0{2,}(?:\\?[- ]0+)*")
 _NUMERIC_TEXT_PATTERN: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
 _SEPARATORS_TO_SPACES: Final = str.maketrans("\t\r\n\0", "    ")
@@ -69,7 +69,7 @@ class XlsxSource:
     _workbook: Workbook
 
     def __init__(
-        self, path: Path, name: str, target: TargetTable, options: ReadOptions, notes: list[str]
+        self, path: Path, name: str, target: TargetTable, options: TableLoadOptions, notes: list[str]
     ) -> None:
         self._path, self._file_name, self._target_table, self._options, self._user_notes = (
             path,
@@ -78,7 +78,7 @@ class XlsxSource:
             options,
             notes,
         )
-        self._reported_user_note_keys: set[tuple[str, str]] = set()
+        self._keys_of_added_user_notes: set[tuple[str, str]] = set()
 
     def read_batches(self, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         """Yield the rows. `advance` receives the fraction that was read, and may raise."""
@@ -86,7 +86,7 @@ class XlsxSource:
             sheet = self._choose_sheet()
             with contextlib.closing(self._workbook.rows(sheet)) as all_rows:
                 rows = (one for one in all_rows if one[0].row > (self._options.skip_lines or 0))
-                sample = list(itertools.islice(rows, _SAMPLE_ROWS))
+                sample = list(itertools.islice(rows, _HEADER_DETECTION_ROWS))
                 names, top = self._detect_columns(sample, sheet)
                 body = itertools.chain((one for one in sample if one[0].row >= top), rows)
                 yield from self._rows_to_batches(body, names)
@@ -133,7 +133,7 @@ class XlsxSource:
             raise ParameterError(
                 f"there is nothing to load, because sheet {quote_excerpt(sheet.name)} has no header or rows"
             )
-        top = _detect_layout(texts, options, self._target_table).lines_before_table + 1
+        top = _detect_layout(texts, options, self._target_table).preamble_line_count + 1
         if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
             self._user_notes.append(
                 f"The table starts in row {top}. The text above it was skipped: {quote_excerpt(title)}."
@@ -206,10 +206,10 @@ class XlsxSource:
             self._add_user_note(cell, name, "has NULL in place of errors", value)
             return None
         if isinstance(value, str):
-            if (name, "date") not in self._reported_user_note_keys and (
+            if (name, "date") not in self._keys_of_added_user_notes and (
                 note := non_iso_date_warning(name, value)
             ):
-                self._reported_user_note_keys.add((name, "date"))
+                self._keys_of_added_user_notes.add((name, "date"))
                 self._user_notes.append(note)
             if wanted is None and _NUMERIC_TEXT_PATTERN.fullmatch(value):
                 self._add_user_note(cell, name, "has text that looks like a number, which stays text", value)
@@ -270,8 +270,8 @@ class XlsxSource:
         return _format_iso(moment, form)
 
     def _add_user_note(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
-        if (name, text) not in self._reported_user_note_keys:
-            self._reported_user_note_keys.add((name, text))
+        if (name, text) not in self._keys_of_added_user_notes:
+            self._keys_of_added_user_notes.add((name, text))
             value = "" if example is None else f"{quote_excerpt(str(example))} in "
             self._user_notes.append(
                 f"Column {quote_excerpt(name)} {text}, such as {value}cell {cell.reference}."
@@ -297,12 +297,15 @@ def _used_column_numbers(rows: dict[int, dict[int, str]]) -> range:
     return range(min(used), max(used) + 1)
 
 
-def _detect_layout(rows: dict[int, dict[int, str]], options: ReadOptions, target: TargetTable) -> CsvLayout:
+def _detect_layout(
+    rows: dict[int, dict[int, str]], options: TableLoadOptions, target: TargetTable
+) -> CsvLayout:
     """Detect the header row and the columns of a sheet, by applying CSV layout detection to its rows as TSV."""
     numbers, lines = _used_column_numbers(rows), ["\n"] * max(rows)
     for number, row in rows.items():
         cells = (
-            row.get(one, "").strip()[:_SAMPLE_CHARACTERS].translate(_SEPARATORS_TO_SPACES) for one in numbers
+            row.get(one, "").strip()[:_MAX_SAMPLED_CELL_CHARACTERS].translate(_SEPARATORS_TO_SPACES)
+            for one in numbers
         )
         lines[number - 1] = "\t".join(cells) + "\n"
     return csv_layout.detect_layout(lines, 0, options, "\t", target)
@@ -316,7 +319,7 @@ def _build_batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> Col
 
 @functools.lru_cache(maxsize=1024)
 def _classify_number_format(number_format: str) -> _NumberFormatKind:
-    symbols = _FORMAT_LITERALS_PATTERN.sub("", number_format.partition(";")[0]).lower()
+    symbols = _NUMBER_FORMAT_LITERALS_PATTERN.sub("", number_format.partition(";")[0]).lower()
     if is_timedelta_format(number_format):
         return _NumberFormatKind.DURATION
     if is_date_format(number_format):

@@ -26,8 +26,8 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, ParameterError
 from raylite.router.features.files.tables.options import quote_excerpt
 
-_SHEET_NAMESPACE: Final = f"{{{SHEET_MAIN_NS}}}"
-_BLOCK_BYTES: Final = 64 << 10
+_SHEET_XML_NAMESPACE: Final = f"{{{SHEET_MAIN_NS}}}"
+_READ_BLOCK_BYTES: Final = 64 << 10
 _MAX_XML_ELEMENT_BYTES: Final = 8 << 20
 """The maximum size of an XML element that is parsed in memory: a row, a string, or the list of sheets.
 
@@ -44,7 +44,7 @@ _MALFORMED_WORKBOOK_ERRORS: Final = (
     AttributeError, RuntimeError,
 )  # fmt: skip
 """The exceptions that reading a malformed workbook can raise. openpyxl has no error class of its own for that."""
-_SAVE_AGAIN_ADVICE: Final = "Save the spreadsheet as .xlsx or CSV. Unpack an archive first."
+_SAVE_AS_XLSX_OR_CSV_ADVICE: Final = "Save the spreadsheet as .xlsx or CSV. Unpack an archive first."
 
 
 class Cell(NamedTuple):
@@ -101,7 +101,9 @@ class Workbook:
         reader: Any = ExcelReader(file, read_only=True, data_only=True, keep_links=False)
         self._archive: zipfile.ZipFile = reader.archive
         if ARC_CONTENT_TYPES not in reader.valid_files or "xl/workbook.bin" in reader.valid_files:
-            raise ParameterError(f"{name} is a ZIP archive, but not an .xlsx workbook", _SAVE_AGAIN_ADVICE)
+            raise ParameterError(
+                f"{name} is a ZIP archive, but not an .xlsx workbook", _SAVE_AS_XLSX_OR_CSV_ADVICE
+            )
         self._check_uncompressed_size(ARC_CONTENT_TYPES, _MAX_XML_ELEMENT_BYTES)
         reader.read_manifest()
         for part in reader.valid_files:  # openpyxl reads the list of sheets and its links whole
@@ -138,10 +140,10 @@ class Workbook:
             for _, element in self._stream_xml_elements(
                 sheet.path_in_archive, limits.TRANSFER_BYTES, depth=3
             ):
-                if element.tag == f"{_SHEET_NAMESPACE}mergeCell":
+                if element.tag == f"{_SHEET_XML_NAMESPACE}mergeCell":
                     cells = element.get("ref", "")
                     sheet.merged_ranges[cells.partition(":")[0].rstrip("0123456789")] = cells
-                elif element.tag == f"{_SHEET_NAMESPACE}row":
+                elif element.tag == f"{_SHEET_XML_NAMESPACE}row":
                     number, parsed = parser.parse_row(element)
                     parser.row_dimensions.clear()
                     if not last < number <= _MAX_SHEET_ROWS:
@@ -156,14 +158,14 @@ class Workbook:
 
     def _build_cell(self, sheet: Sheet, element: Element, parsed: dict[str, Any]) -> Cell | None:
         value, style, stored_type = parsed["value"], parsed["style_id"] or 0, element.get("t")
-        is_formula = element.find(f"{_SHEET_NAMESPACE}f") is not None
+        is_formula = element.find(f"{_SHEET_XML_NAMESPACE}f") is not None
         if isinstance(value, str) and stored_type != "s":
             value = _unescape_text(value)
         number_format = (
             self._number_format_by_style[style] if style < len(self._number_format_by_style) else ""
         )
         cell = Cell(parsed["row"], parsed["column"], value, number_format, stored_type == "e", is_formula)
-        has_empty_result = stored_type == "str" and element.find(f"{_SHEET_NAMESPACE}v") is not None
+        has_empty_result = stored_type == "str" and element.find(f"{_SHEET_XML_NAMESPACE}v") is not None
         if value is None and is_formula and not has_empty_result:
             raise ParameterError(
                 f"cell {cell.reference} in sheet {quote_excerpt(sheet.name)} of "
@@ -178,9 +180,9 @@ class Workbook:
         for parent, element in self._stream_xml_elements(
             ARC_STYLE, limits.MAX_EXCEL_SHARED_STRINGS_BYTES, depth=3
         ):
-            if parent.tag == f"{_SHEET_NAMESPACE}numFmts":
+            if parent.tag == f"{_SHEET_XML_NAMESPACE}numFmts":
                 codes[int(element.attrib["numFmtId"])] = element.get("formatCode", "")
-            elif parent.tag == f"{_SHEET_NAMESPACE}cellXfs":
+            elif parent.tag == f"{_SHEET_XML_NAMESPACE}cellXfs":
                 used.append(int(element.get("numFmtId", "0")))
         return [codes.get(one, "") for one in used]
 
@@ -191,13 +193,13 @@ class Workbook:
                 "".join(
                     one.text or ""
                     for one in (
-                        *item.findall(f"{_SHEET_NAMESPACE}t"),
-                        *item.findall(f"{_SHEET_NAMESPACE}r/{_SHEET_NAMESPACE}t"),
+                        *item.findall(f"{_SHEET_XML_NAMESPACE}t"),
+                        *item.findall(f"{_SHEET_XML_NAMESPACE}r/{_SHEET_XML_NAMESPACE}t"),
                     )
                 )
             )
             for _, item in self._stream_xml_elements(part, limits.MAX_EXCEL_SHARED_STRINGS_BYTES, depth=2)
-            if item.tag == f"{_SHEET_NAMESPACE}si"
+            if item.tag == f"{_SHEET_XML_NAMESPACE}si"
         ]
 
     def _stream_xml_elements(
@@ -211,7 +213,7 @@ class Workbook:
         parser: Any = XMLPullParser(("start", "end"))
         parents, held_bytes = list[Element](), 0
         with self._archive.open(part) as file:
-            while block := file.read(_BLOCK_BYTES):
+            while block := file.read(_READ_BLOCK_BYTES):
                 self._on_progress(file.tell() / size)
                 if not parents and b"<!DOCTYPE" in block:
                     raise ValueError(f"{part} has a document type, which could define entities")
@@ -223,7 +225,7 @@ class Workbook:
                 parser.feed(block)
                 for event, element in parser.read_events():
                     if event == "start":
-                        if not parents and not element.tag.startswith(_SHEET_NAMESPACE):
+                        if not parents and not element.tag.startswith(_SHEET_XML_NAMESPACE):
                             raise ValueError("it is in the Strict Open XML format, or in an unknown one")
                         parents.append(element)
                         continue
@@ -266,5 +268,5 @@ def _translating_read_errors(name: str) -> Generator[None]:
     except _MALFORMED_WORKBOOK_ERRORS as error:
         reason = " ".join(str(error).split())[:200]
         raise ParameterError(
-            f"cannot read {name} as an Excel workbook: {reason!r}", _SAVE_AGAIN_ADVICE
+            f"cannot read {name} as an Excel workbook: {reason!r}", _SAVE_AS_XLSX_OR_CSV_ADVICE
         ) from error

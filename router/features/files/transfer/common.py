@@ -20,8 +20,8 @@ from raylite.router.query.router import Router
 
 T = TypeVar("T")
 
-_CLOSE_TIMEOUT_SECONDS: Final = 2.0
-_MAX_RESTARTS: Final = 8
+_CLOSE_TRANSFER_TIMEOUT_SECONDS: Final = 2.0
+_MAX_TRANSFER_RESTARTS: Final = 8
 """The maximum number of times that an export or import is restarted.
 
 Each move or failover of the database's primary causes one restart.
@@ -94,7 +94,7 @@ class ImportedFile(msgspec.Struct, frozen=True):
     region: str
 
 
-class TransferPeer:
+class TransferRequestSender:
     """Sends the requests of one export or import to one primary or replica, until the transfer's deadline."""
 
     def __init__(self, router: Router, actor: str, stop: CancellationToken) -> None:
@@ -125,7 +125,7 @@ class TransferPeer:
         return await self.router.send_transfer_request(self.actor, request, given)
 
 
-async def run_with_restarts(
+async def run_transfer_with_restarts(
     router: Router, database_id: str, stop: CancellationToken, transfer: Callable[[], Awaitable[T]]
 ) -> T:
     """Run an export or import, and restart it if it is rejected or interrupted before it has applied anything.
@@ -133,7 +133,7 @@ async def run_with_restarts(
     Between attempts, a `SELECT 1` waits until the primary is available. A transfer therefore survives the same moves,
     failovers and hibernations as a query, and fails with the same errors.
     """
-    for failures in range(_MAX_RESTARTS):
+    for failures in range(_MAX_TRANSFER_RESTARTS):
         with contextlib.suppress(Unreachable, NotPrimary, NoQuorum):
             return await transfer()
         await asyncio.sleep(_RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random()))
@@ -148,13 +148,13 @@ async def run_with_restarts(
 
 
 @contextlib.asynccontextmanager
-async def close_transfer_on_exit(peer: TransferPeer, transfer: str) -> AsyncGenerator[None]:
+async def close_transfer_on_exit(peer: TransferRequestSender, transfer: str) -> AsyncGenerator[None]:
     """Send `CloseTransfer` to the actor when the `with` block ends, even after an error or a cancellation."""
     try:
         yield
     finally:
         request = peer.router.send_transfer_request(
-            peer.actor, CloseTransfer(transfer), _CLOSE_TIMEOUT_SECONDS
+            peer.actor, CloseTransfer(transfer), _CLOSE_TRANSFER_TIMEOUT_SECONDS
         )
         with contextlib.suppress(Error):  # the actor abandons an idle transfer by itself
             await asyncio.shield(request)

@@ -43,7 +43,7 @@ _INDEXES_TRIGGERS_VIEWS_SQL: Final = (
 _SEQUENCE_TABLE: Final = "sqlite_sequence"
 _STATISTICS_TABLE: Final = "sqlite_stat1"
 """The only statistics table that is dumped. The others exist only in some builds of SQLite."""
-_UNIQUE_INDEX_PREFIX: Final = "CREATE UNIQUE INDEX"
+_CREATE_UNIQUE_INDEX_PREFIX: Final = "CREATE UNIQUE INDEX"
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 
@@ -115,7 +115,7 @@ def _dump_statements(connection: Connection, selection: DumpSelection) -> Iterat
         yield "PRAGMA ignore_check_constraints=ON;"
     if selection.includes_schema:
         yield from map(_create_table_sql, stored if selection.includes_rows else tables)
-    yield from (one for one in others if one.startswith(_UNIQUE_INDEX_PREFIX))
+    yield from (one for one in others if one.startswith(_CREATE_UNIQUE_INDEX_PREFIX))
     if selection.includes_rows:
         for table in stored:
             # A full-text index can refer to the rowids of an ordinary table.
@@ -124,7 +124,7 @@ def _dump_statements(connection: Connection, selection: DumpSelection) -> Iterat
         yield from _virtual_table_statements(virtual)
     if violates_checks:
         yield "PRAGMA ignore_check_constraints=OFF;"
-    yield from (one for one in others if not one.startswith(_UNIQUE_INDEX_PREFIX))
+    yield from (one for one in others if not one.startswith(_CREATE_UNIQUE_INDEX_PREFIX))
 
 
 def _selected_tables(connection: Connection, selection: DumpSelection) -> list[_Table]:

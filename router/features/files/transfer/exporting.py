@@ -27,11 +27,11 @@ from raylite.router.features.files.transfer.common import (
     Exported,
     ProgressCallback,
     Step,
-    TransferPeer,
+    TransferRequestSender,
     close_transfer_on_exit,
     run_in_parallel,
     run_on_thread,
-    run_with_restarts,
+    run_transfer_with_restarts,
 )
 from raylite.router.features.files.transfer.formats import DumpSelection, is_gzip_name
 from raylite.router.features.files.transfer.local_files import ExportDestination, open_gzip_writer
@@ -67,7 +67,7 @@ class Exporter:
         """Export to a file or a stream. Nothing is written there until the whole export is on this machine."""
         with ExportDestination(path, self._cancellation_token) as destination:
             ready = image = destination.new_temporary_path()
-            actor, bookmark = await run_with_restarts(
+            actor, bookmark = await run_transfer_with_restarts(
                 self._router,
                 self._database_id,
                 self._cancellation_token,
@@ -94,13 +94,13 @@ class Exporter:
         for actor in await self._router.nearest_actors():
             try:
                 return actor, await self._fetch_from_peer(
-                    TransferPeer(self._router, actor, self._cancellation_token), image
+                    TransferRequestSender(self._router, actor, self._cancellation_token), image
                 )
             except Unavailable as error:
                 last = error
         raise last
 
-    async def _fetch_from_peer(self, peer: TransferPeer, image: Path) -> str:
+    async def _fetch_from_peer(self, peer: TransferRequestSender, image: Path) -> str:
         request = OpenExport(self._database_id, self._min_bookmark, self._cancellation_token.seconds_left)
         opened = await peer.send_read_only_request(request, TransferOpened)
         async with close_transfer_on_exit(peer, opened.transfer_id):
@@ -109,7 +109,9 @@ class Exporter:
         await run_on_thread(partial(self._verify_digest, peer.actor, image, digest), self._cancellation_token)
         return opened.bookmark
 
-    async def _wait_for_server_snapshot_file(self, peer: TransferPeer, opened: TransferOpened) -> str:
+    async def _wait_for_server_snapshot_file(
+        self, peer: TransferRequestSender, opened: TransferOpened
+    ) -> str:
         """Wait until the server has copied the snapshot to its disk, and return the file's digest."""
         while True:
             part = await peer.send_read_only_request(
@@ -119,7 +121,7 @@ class Exporter:
             if part.file_digest:
                 return part.file_digest
 
-    async def _download(self, peer: TransferPeer, opened: TransferOpened, image: Path) -> None:
+    async def _download(self, peer: TransferRequestSender, opened: TransferOpened, image: Path) -> None:
         done = 0
 
         async def read(offset: int) -> None:

@@ -36,11 +36,11 @@ from raylite.router.features.files.transfer.common import (
     ImportedFile,
     ProgressCallback,
     Step,
-    TransferPeer,
+    TransferRequestSender,
     close_transfer_on_exit,
     run_in_parallel,
     run_on_thread,
-    run_with_restarts,
+    run_transfer_with_restarts,
 )
 from raylite.router.features.files.transfer.input_files import prepare_import_file
 from raylite.router.features.files.transfer.local_files import ensure_regular_file, temporary_folder
@@ -106,7 +106,7 @@ class Importer:
         name = name.encode(errors="replace").decode()
 
         async def attempt() -> ImportCommitted:
-            peer = TransferPeer(self._router, await self._router.primary(), self._cancellation_token)
+            peer = TransferRequestSender(self._router, await self._router.primary(), self._cancellation_token)
             opened = await peer.send_read_only_request(
                 OpenImport(self._database_id, kind, size), TransferOpened
             )
@@ -117,9 +117,11 @@ class Importer:
                 )
                 return await self._apply_uploaded_file(peer, request, size)
 
-        return await run_with_restarts(self._router, self._database_id, self._cancellation_token, attempt)
+        return await run_transfer_with_restarts(
+            self._router, self._database_id, self._cancellation_token, attempt
+        )
 
-    async def _upload(self, peer: TransferPeer, opened: TransferOpened, path: Path) -> None:
+    async def _upload(self, peer: TransferRequestSender, opened: TransferOpened, path: Path) -> None:
         done = 0
 
         async def write(offset: int) -> None:
@@ -137,10 +139,12 @@ class Importer:
         )
 
     async def _apply_uploaded_file(
-        self, peer: TransferPeer, request: RunImport, size: int
+        self, peer: TransferRequestSender, request: RunImport, size: int
     ) -> ImportCommitted:
         """Have the primary apply the uploaded file. From here on, a lost response means an unknown outcome."""
-        running = asyncio.ensure_future(peer.send(request, request.seconds + limits.RESPONSE_GRACE_SECONDS))
+        running = asyncio.ensure_future(
+            peer.send(request, request.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS)
+        )
         try:
             while not running.done():
                 await self._report_progress(peer, request, size, running)
@@ -158,7 +162,11 @@ class Importer:
         return reply
 
     async def _report_progress(
-        self, peer: TransferPeer, request: RunImport, size: int, running: asyncio.Future[TransferReply | None]
+        self,
+        peer: TransferRequestSender,
+        request: RunImport,
+        size: int,
+        running: asyncio.Future[TransferReply | None],
     ) -> None:
         """Ask the primary for the import's progress once, and report any response. Return early if the import ends."""
         asked = asyncio.ensure_future(

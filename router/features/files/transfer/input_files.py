@@ -23,7 +23,7 @@ from raylite.router.features.files.transfer import pipes
 from raylite.router.features.files.transfer.formats import detect_import_format
 from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing_reader
 
-_BLOCK_BYTES: Final = 1 << 20
+_READ_BLOCK_BYTES: Final = 1 << 20
 
 
 class PreparedInput(NamedTuple):
@@ -79,7 +79,7 @@ def read_utf8(path: Path, limit_bytes: int) -> bytes:
         if pipes.file_descriptor_for_path(path) == 0
         else path.open("rb") as file,
     ):
-        while block := file.read(_BLOCK_BYTES):
+        while block := file.read(_READ_BLOCK_BYTES):
             data += block
             if len(data) > limit_bytes:
                 raise too_large
@@ -118,7 +118,7 @@ class _DecompressedInput:
         self._file_name = name
         with _translating_read_errors(name):
             self._file = decompressing_reader(file)
-            self._first_block = self._file.read(_BLOCK_BYTES)
+            self._first_block = self._file.read(_READ_BLOCK_BYTES)
         # SQL starts with an ASCII character, as JSON does, so the same rule finds UTF-16 without a byte order mark.
         self._encoding = json.detect_encoding(self._first_block)
         self.file_format = detect_import_format(name, self._first_block, self._encoding)
@@ -142,7 +142,7 @@ class _DecompressedInput:
             yield converted
             line += converted.count(b"\n")
             with _translating_read_errors(self._file_name):
-                block = self._file.read(_BLOCK_BYTES)
+                block = self._file.read(_READ_BLOCK_BYTES)
 
 
 @contextmanager

@@ -42,7 +42,7 @@ def text_literal(data: bytes) -> str:
         if character in value:
             if len(value) > _MAX_ESCAPED_TEXT_CHARACTERS:
                 return _hex_text_literal(data)
-            placeholder = _unused_placeholder(value, name)
+            placeholder = _placeholder_absent_from_text(value, name)
             sql = f"replace({sql.replace(character, placeholder)},'{placeholder}',char({ord(character)}))"
     return sql
 
@@ -51,7 +51,7 @@ def _hex_text_literal(data: bytes) -> str:
     return f"CAST(X'{data.hex()}' AS TEXT)"
 
 
-def _unused_placeholder(value: str, name: str) -> str:
+def _placeholder_absent_from_text(value: str, name: str) -> str:
     """Return a placeholder that does not occur in the text, and cannot arise in it by substitution."""
     placeholder, number = name, 0
     while placeholder in value:

@@ -24,7 +24,7 @@ STDIN: Final = Path("/dev/stdin")
 STDOUT: Final = Path("/dev/stdout")
 SPLIT_IMPORT_ADVICE: Final = "Split the data into smaller SQL files, and import them one at a time."
 
-_POLL_SECONDS: Final = 0.05
+_STREAM_POLL_SECONDS: Final = 0.05
 _READ_BLOCK_BYTES: Final = 1 << 20
 _MAX_SYMLINKS: Final = 40
 
@@ -122,10 +122,10 @@ def _open_stream(stream: Path, flags: int, stop: CancellationToken) -> int:
         except OSError as error:
             if error.errno != errno.ENXIO or not stream.is_fifo():
                 raise
-        machine.current_machine.sleep(_POLL_SECONDS)  # The named pipe has no reader yet.
+        machine.current_machine.sleep(_STREAM_POLL_SECONDS)  # The named pipe has no reader yet.
 
 
 def _wait_until_ready(descriptor: int, stop: CancellationToken, *, writing: bool) -> None:
     stop.raise_if_cancelled_or_expired()
-    while not machine.current_machine.wait_until_ready(descriptor, _POLL_SECONDS, writing=writing):
+    while not machine.current_machine.wait_until_ready(descriptor, _STREAM_POLL_SECONDS, writing=writing):
         stop.raise_if_cancelled_or_expired()

@@ -26,8 +26,8 @@ from raylite.policies.errors import Corrupt, Interrupted, ParameterError, Statem
 from raylite.router.features.files.transfer.local_files import temporary_path_beside
 
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
-_PAGE_SIZE_FIELD: Final = slice(16, 18)
-_RESERVED_BYTES_FIELD: Final = slice(20, 21)
+_PAGE_SIZE_HEADER_SLICE: Final = slice(16, 18)
+_RESERVED_BYTES_HEADER_SLICE: Final = slice(20, 21)
 
 
 def copy_database(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
@@ -37,9 +37,12 @@ def copy_database(path: Path, name: str, target: Path, stop: CancellationToken) 
         ParameterError: The database is corrupt, or has an unfinished transaction.
     """
     with translate_file_errors(path), path.open("rb") as file:
-        header = file.read(_RESERVED_BYTES_FIELD.stop)
+        header = file.read(_RESERVED_BYTES_HEADER_SLICE.stop)
     try:
-        if int.from_bytes(header[_PAGE_SIZE_FIELD]) == PAGE_SIZE and header[_RESERVED_BYTES_FIELD] == b"\0":
+        if (
+            int.from_bytes(header[_PAGE_SIZE_HEADER_SLICE]) == PAGE_SIZE
+            and header[_RESERVED_BYTES_HEADER_SLICE] == b"\0"
+        ):
             Snapshot(path).copy(target, lambda _: stop.raise_if_cancelled_or_expired())
         else:
             _rewrite_with_standard_pages(path, target, stop)

@@ -17,7 +17,7 @@ from raylite.policies import limits
 from raylite.router.client import api
 from raylite.router.features.files import loading
 from raylite.router.features.files.tables.arrow_batches import batches_from_arrow
-from raylite.router.features.files.tables.options import ReadOptions
+from raylite.router.features.files.tables.options import TableLoadOptions
 from raylite.router.ray_data import staging as staging_module
 from raylite.router.ray_data.staging import StagingTable
 
@@ -246,7 +246,7 @@ def test_dataset_with_float64_embeddings_gets_one_note(database, monkeypatch):
 
 
 def test_staged_rows_are_converted_to_the_types_of_their_columns(database):
-    staging = StagingTable(database, "t", ReadOptions(types={"n": "INTEGER"}))
+    staging = StagingTable(database, "t", TableLoadOptions(types={"n": "INTEGER"}))
     with pytest.raises(raylite.ParameterError, match="column 'n' is INTEGER"):
         staging.stage_batches(database, batches(["many"]))
     loaded = staging.commit_to_target_table(

@@ -10,7 +10,7 @@ from raylite.actors.cluster import nodes
 from raylite.policies.system import RegistryStartArguments
 
 plan = msgspec.msgpack.encode(dict.fromkeys(RegistryStartArguments.__struct_fields__))
-nodes.ray_private.kv_get = lambda key: plan if key == nodes._REGISTRY_PLAN_KEY else None
+nodes.ray_private.kv_get = lambda key: plan if key == nodes._REGISTRY_START_ARGS_GCS_KEY else None
 nodes.compatibility.check_cluster_version = lambda version: None
 sys.setswitchinterval(1e-6)
 
@@ -18,7 +18,7 @@ def recall(barrier):
     barrier.wait()
     for _ in range(50):
         try:
-            nodes.load_registry_plan()
+            nodes.load_registry_start_args()
         except msgspec.ValidationError:  # the decoder has run, which is all that matters here
             pass
 

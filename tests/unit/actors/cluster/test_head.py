@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raylite.actors.cluster import handle_cache, head, ray_calls
-from raylite.actors.cluster.actor_environment import ray_peers
+from raylite.actors.cluster.actor_environment import make_ray_peer_client
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
@@ -52,11 +52,15 @@ def test_first_connection_gets_the_endpoint_from_the_routing_actor(outage, monke
         return actor, method, *arguments
 
     monkeypatch.setattr(handle_cache, "cache", {"routing": object(), "primary:known": object()})
-    assert asyncio.run(ray_peers(call).endpoint("primary:shop")) == ("primary:shop", "endpoint")
+    assert asyncio.run(make_ray_peer_client(call).endpoint("primary:shop")) == ("primary:shop", "endpoint")
     head.head_monitor.start_probe()
     outage.now += limits.RAY_HEAD_SLOW_THRESHOLD_SECONDS
-    assert asyncio.run(ray_peers(call).endpoint("primary:shop")) == ("routing", "endpoint_of", "primary:shop")
-    assert asyncio.run(ray_peers(call).endpoint("primary:known")) == ("primary:known", "endpoint")
+    assert asyncio.run(make_ray_peer_client(call).endpoint("primary:shop")) == (
+        "routing",
+        "endpoint_of",
+        "primary:shop",
+    )
+    assert asyncio.run(make_ray_peer_client(call).endpoint("primary:known")) == ("primary:known", "endpoint")
 
 
 def test_late_reply_of_the_registry_does_not_wait_for_the_head(monkeypatch):
@@ -70,5 +74,5 @@ def test_late_reply_of_the_registry_does_not_wait_for_the_head(monkeypatch):
         monkeypatch.setattr(ray_calls, "_try_replace_hung_registry", check_that_needs_the_head)
         assert await asyncio.wait_for(ray_calls._await_registry_reply(None, reply), 30) == "the reply"
 
-    monkeypatch.setattr(limits, "REGISTRY_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "REGISTRY_RESPONSE_WAIT_SECONDS", 0.0)
     asyncio.run(main())

@@ -39,7 +39,7 @@ print(json.dumps({"metadata": http.get.call_count, "reports": http.request.call_
 @pytest.fixture(autouse=True)
 def machine(monkeypatch):
     monkeypatch.setattr(os, "environ", os.environ.copy())
-    monkeypatch.delenv(ray_node.NODE_IP_VARIABLE, raising=False)
+    monkeypatch.delenv(ray_node.NODE_IP_ENV_VAR, raising=False)
     monkeypatch.setattr(ray_constants, "ENABLE_RAY_CLUSTER", True)
     monkeypatch.setattr(services, "node_ip_address_from_perspective", lambda _: OUTWARD)
 
@@ -117,7 +117,7 @@ def test_driver_connects_where_the_cluster_listens(monkeypatch, given, listening
 
 @pytest.mark.parametrize("given", ["0.0.0.0", "eth0", "::1", "127.0.0.1:80", "224.0.0.1", "203.0.113.1"])
 def test_node_ip_must_belong_to_this_machine(monkeypatch, given):
-    monkeypatch.setenv(ray_node.NODE_IP_VARIABLE, given)
+    monkeypatch.setenv(ray_node.NODE_IP_ENV_VAR, given)
     with pytest.raises(ParameterError, match="not an IPv4 address of this machine"):
         ray_node.node_ip()
 

@@ -113,7 +113,7 @@ def test_without_a_catalogue_there_is_nothing_to_rebuild(tmp_path: Path) -> None
     marker.claim_store(store, OwnerMarker("old"))
     with pytest.raises(Corrupt, match="does not say where the catalogue of databases is stored"):
         begin_system_recovery(data, address, ())
-    (tmp_path / "store" / marker.FIRST_MARKER_NAME).unlink()
+    (tmp_path / "store" / marker.FIRST_OWNER_MARKER_NAME).unlink()
     marker.claim_store(open_store(address), OwnerMarker("old", REGISTRY))
     with pytest.raises(Corrupt, match="catalogue of databases is missing, because it was never uploaded"):
         begin_system_recovery(data, address, ())
@@ -122,15 +122,15 @@ def test_without_a_catalogue_there_is_nothing_to_rebuild(tmp_path: Path) -> None
 
 def test_what_is_moved_aside_is_that_system_s_and_is_all_there_still(tmp_path: Path, cold: str) -> None:
     node = old_directory(tmp_path / "node")
-    node.move_system_aside("another")
+    node.move_system_files_to_subfolder("another")
     assert node.read_contents().system_record == OLD
-    node.move_system_aside(OLD.system_id)
+    node.move_system_files_to_subfolder(OLD.system_id)
     assert node.read_contents() == DirectoryContents()
     (aside,) = node.path.glob("aside-old-*")
     assert (aside / "followers" / "4" / "journal").read_text() == "what was acknowledged"
     assert DataDirectory(aside).read_contents().system_record == OLD
     record = begin_system_recovery(node, cold, ())
-    node.move_system_aside(OLD.system_id)
+    node.move_system_files_to_subfolder(OLD.system_id)
     assert node.read_contents().system_record == record, "what was begun stays"
 
 
@@ -157,12 +157,12 @@ def test_moving_aside_that_is_cut_anywhere_is_done_by_the_next_attempt(tmp_path:
         cut = CutDirectory(path)
         cut.left = at
         with pytest.raises(Cut):
-            cut.move_system_aside(OLD.system_id)
+            cut.move_system_files_to_subfolder(OLD.system_id)
         node = DataDirectory(path)
         if at < 5:
             with pytest.raises(NotAllowed):
                 begin_system_recovery(node, cold, ())
-        node.move_system_aside(OLD.system_id)
+        node.move_system_files_to_subfolder(OLD.system_id)
         begin_system_recovery(node, cold, ())
         moved = {os.path.basename(one) for aside in path.glob("aside-*") for one in aside.iterdir()}
         assert moved == {"databases", "followers", "followers.json", "registry.json", "system.json"}

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raylite.actors.cluster import nodes, ray_actors
 from raylite.actors.cluster.survey import (
-    choose_follower_sites,
+    assign_followers_to_nodes,
     duplicate_journal_errors,
     exclude_disks_of_other_systems,
     next_follower_number,
@@ -56,7 +56,7 @@ def _homes(sites: Sequence[FollowerLocation]) -> dict[int, str]:
 
 def test_a_new_system_takes_five_nodes_in_all_regions() -> None:
     nodes = _nodes("enam", "enam", "enam", "enam", "weur", "weur", "apac")
-    sites = choose_follower_sites(nodes, _held(nodes, *[()] * 7), (), ())
+    sites = assign_followers_to_nodes(nodes, _held(nodes, *[()] * 7), (), ())
     assert sorted(_homes(sites)) == list(range(5))
     assert len({site.node for site in sites}) == FOLLOWERS
     assert Counter(site.region for site in sites) == {"enam": 2, "weur": 2, "apac": 1}
@@ -65,14 +65,14 @@ def test_a_new_system_takes_five_nodes_in_all_regions() -> None:
 
 def test_fewer_nodes_than_five_share_five_followers_evenly() -> None:
     nodes = _nodes("enam", "weur", "apac")
-    sites = choose_follower_sites(nodes, _held(nodes, (), (), ()), (), ())
+    sites = assign_followers_to_nodes(nodes, _held(nodes, (), (), ()), (), ())
     assert sorted(Counter(site.node for site in sites).values()) == [1, 2, 2]
 
 
 def test_after_a_restart_each_follower_is_where_its_journal_is() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam", "weur")
     held = _held(nodes, [3], [0], [4], [2], [1])
-    assert _homes(choose_follower_sites(nodes, held, (), ())) == {
+    assert _homes(assign_followers_to_nodes(nodes, held, (), ())) == {
         3: "node-0", 0: "node-1", 4: "node-2", 2: "node-3", 1: "node-4",
     }  # fmt: skip
 
@@ -80,7 +80,7 @@ def test_after_a_restart_each_follower_is_where_its_journal_is() -> None:
 def test_a_journal_that_is_on_no_disk_is_not_made_up_elsewhere() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [1], [2], [4])
-    assert set(_homes(choose_follower_sites(nodes, held, (), ()))) == {0, 1, 2, 4}
+    assert set(_homes(assign_followers_to_nodes(nodes, held, (), ()))) == {0, 1, 2, 4}
 
 
 def test_a_node_with_an_empty_disk_gets_a_follower_with_a_number_of_its_own() -> None:
@@ -88,7 +88,7 @@ def test_a_node_with_an_empty_disk_gets_a_follower_with_a_number_of_its_own() ->
     held = _held(nodes, [0], [1], [2], [3], [])
     members = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
     held["node-0"] = DirectoryContents(first_registry_members=members, journals=held["node-0"].journals)
-    assert _homes(choose_follower_sites(nodes, held, (), ()))[5] == "node-4"
+    assert _homes(assign_followers_to_nodes(nodes, held, (), ()))[5] == "node-4"
 
 
 def test_a_number_is_never_used_again() -> None:
@@ -108,7 +108,7 @@ def test_a_number_is_never_used_again() -> None:
 def test_spare_followers_make_up_for_those_that_are_gone() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [1], [2], [4])
-    spared = choose_follower_sites(nodes, held, (), (), spare=True)
+    spared = assign_followers_to_nodes(nodes, held, (), (), spare=True)
     assert len(spared) == FOLLOWERS
     assert 5 in _homes(spared)
 
@@ -116,13 +116,13 @@ def test_spare_followers_make_up_for_those_that_are_gone() -> None:
 def test_a_journal_on_two_disks_is_refused() -> None:
     nodes = _nodes("enam", "weur")
     with pytest.raises(Corrupt, match=r"node-0/followers/1 .*node-1/followers/1"):
-        choose_follower_sites(nodes, _held(nodes, [0, 1], [1, 2]), (), ())
+        assign_followers_to_nodes(nodes, _held(nodes, [0, 1], [1, 2]), (), ())
 
 
 def test_a_node_that_joins_with_a_copy_of_a_follower_that_runs_holds_up_nobody() -> None:
     nodes = _nodes("enam", "weur")
     held = _held(nodes, [0, 1], [1, 2])
-    sites = choose_follower_sites(nodes, held, [FollowerLocation("follower:1", "node-0", "enam")], ())
+    sites = assign_followers_to_nodes(nodes, held, [FollowerLocation("follower:1", "node-0", "enam")], ())
     assert _homes(sites) | {0: "node-0", 1: "node-0", 2: "node-1"} == _homes(sites)
     assert [one.where for one in duplicate_journal_errors(held)] == ["follower:1"]
 
@@ -145,19 +145,19 @@ def test_nodes_of_one_machine_may_share_a_directory() -> None:
     nodes = _nodes("enam", "weur", "apac")
     same = tuple(_journal(number, "one disk") for number in range(6))
     held = {node.id: DirectoryContents(journals=same) for node in nodes}
-    assert Counter(_homes(choose_follower_sites(nodes, held, (), ())).values()) == {
+    assert Counter(_homes(assign_followers_to_nodes(nodes, held, (), ())).values()) == {
         "node-0": 2,
         "node-1": 2,
         "node-2": 2,
     }
     running = [FollowerLocation(f"follower:{number}", "node-2", "apac") for number in range(6)]
-    homes = _homes(choose_follower_sites(nodes, held, running, ()))
+    homes = _homes(assign_followers_to_nodes(nodes, held, running, ()))
     assert {homes[number] for number in range(6)} == {"node-2"}
 
 
 def test_virtual_regions_share_the_node_in_turn() -> None:
     nodes = _nodes("enam")
-    sites = choose_follower_sites(nodes, _held(nodes, [0, 2]), (), ("enam", "weur", "apac"), spare=True)
+    sites = assign_followers_to_nodes(nodes, _held(nodes, [0, 2]), (), ("enam", "weur", "apac"), spare=True)
     regions = {follower_number(site.follower): site.region for site in sites}
     assert regions == {0: "enam", 2: "apac", 3: "enam", 4: "weur", 5: "apac"}
 
@@ -177,7 +177,7 @@ def test_any_nodes_that_come_back_bring_exactly_their_followers(
         )
         for disk in alive
     }
-    homes = _homes(choose_follower_sites(nodes, held, (), (), spare=spare))
+    homes = _homes(assign_followers_to_nodes(nodes, held, (), (), spare=spare))
     assert {n: home for n, home in homes.items() if n < 10} == {
         n: f"life-2-{disk}" for n, disk in disks.items() if disk in alive
     }
@@ -215,13 +215,13 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
         """There is no actor yet."""
 
     monkeypatch.setattr(
-        nodes, "load_registry_plan", lambda: RegistryStartArguments(record, later, (), settings)
+        nodes, "load_registry_start_args", lambda: RegistryStartArguments(record, later, (), settings)
     )
     scope = JournalScanScope(new_node_ids=("node-0", "node-1"))
     monkeypatch.setattr(nodes, "live_nodes", lambda: there)
     monkeypatch.setattr(nodes, "scan_data_directories", holdings)
     monkeypatch.setattr(nodes, "store_system_metadata", keep)
-    monkeypatch.setattr(nodes, "store_registry_plan", remember)
+    monkeypatch.setattr(nodes, "store_registry_start_args", remember)
     monkeypatch.setattr(ray_actors, "find_actor_handle", nothing)
     sites = scan_disks_and_start_followers((), settings, nothing, spare=False, scope=scope).follower_sites
     assert kept == [first, later]
@@ -249,13 +249,13 @@ def test_a_registry_that_ray_starts_anew_knows_who_has_come_since_its_first_star
 
     monkeypatch.setattr(
         nodes,
-        "load_registry_plan",
+        "load_registry_start_args",
         lambda: RegistryStartArguments(record, Members(()), (first, late), settings),
     )
     monkeypatch.setattr(nodes, "live_nodes", lambda: there)
     monkeypatch.setattr(nodes, "scan_data_directories", holdings)
     monkeypatch.setattr(nodes, "store_system_metadata", lambda *_: 1)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
-    monkeypatch.setattr(nodes, "store_registry_plan", kept.append)
+    monkeypatch.setattr(nodes, "store_registry_start_args", kept.append)
     monkeypatch.setattr(ray_actors, "find_actor_handle", lambda _: None)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
     found = scan_disks_and_start_followers((first,), settings, lambda _: None, spare=False).follower_sites
     assert late in found
@@ -271,8 +271,8 @@ def test_a_follower_that_is_still_starting_is_not_given_a_second_one_beside_it()
     known = [
         FollowerLocation(f"follower:{number}", f"node-{number}", nodes[number].region) for number in range(6)
     ]
-    sites = choose_follower_sites(nodes, held, known, ())
+    sites = assign_followers_to_nodes(nodes, held, known, ())
     assert _homes(sites) == {number: f"node-{number}" for number in range(6)}
     left = [one for one in nodes if one.id != "node-5"]
     del held["node-5"]
-    assert 5 not in _homes(choose_follower_sites(left, held, known, ()))
+    assert 5 not in _homes(assign_followers_to_nodes(left, held, known, ()))

@@ -49,16 +49,16 @@ class Cluster:
         self.metadata = {}
         monkeypatch.setattr(nodes, "store_system_metadata", self._keep)
         monkeypatch.setattr(nodes, "store_metadata_through_followers", self._store)
-        monkeypatch.setattr(nodes, "load_registry_plan", lambda: self.plan)
-        monkeypatch.setattr(nodes, "store_registry_plan", lambda plan: setattr(self, "plan", plan))
-        monkeypatch.setattr(nodes, "incompatible_nodes", list)
+        monkeypatch.setattr(nodes, "load_registry_start_args", lambda: self.plan)
+        monkeypatch.setattr(nodes, "store_registry_start_args", lambda plan: setattr(self, "plan", plan))
+        monkeypatch.setattr(nodes, "version_mismatched_nodes", list)
         self.running = {}  # a follower's handle is its node
         monkeypatch.setattr(ray_actors, "find_actor_handle", self.running.get)
         monkeypatch.setattr(ray_actors, "kill", lambda _: None)
         monkeypatch.setattr(nodes, "node_id_of_actor", str)
         self.failed = {}
         there, found = survey.scan_disks_at_startup("data", self.failed)
-        self.first, goal = survey.choose_follower_sites_at_startup(
+        self.first, goal = survey.assign_followers_at_startup(
             there, found, (), spare=not journals, take_autoscaled=take_autoscaled
         )
         following = survey.next_follower_number(found, self.first)
@@ -146,7 +146,7 @@ def test_worker_that_came_for_a_task_is_scanned_once_and_gets_nothing(monkeypatc
     cluster.wait(10 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert (cluster.followers, cluster.tasks["task"]) == ({"head": 5}, 1)
     assert set.union(*choices(node="task", avoid="head", strictly=True)) == {"head"}
-    assert [one.id for one in asyncio.run(cluster.surveyor.nodes_for_actors())] == ["head"]
+    assert [one.id for one in asyncio.run(cluster.surveyor.nodes_eligible_for_actors())] == ["head"]
     assert [one.id for one in scheduling.storage_nodes()] == ["head"]
 
 
@@ -171,7 +171,7 @@ def test_start_by_a_program_leaves_autoscaled_workers_until_a_rebalance(monkeypa
     with pytest.warns(RuntimeWarning, match="raylite rebalance"):
         cluster = Cluster(monkeypatch, [HEAD, *workers(6, autoscaled=True)], take_autoscaled=False)
     assert cluster.followers == {"head": 5}
-    assert len(asyncio.run(cluster.surveyor.expand_to_more_nodes())) == 4
+    assert len(asyncio.run(cluster.surveyor.expand_followers_to_more_nodes())) == 4
     assert (len(cluster.followers), cluster.plan.goal.count) == (5, 5)
 
 

@@ -248,8 +248,8 @@ def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path:
         held = archive.inspect()
         assert held is not None
         bound = max(held.manifest.snapshot_chunk_bytes, least)
-        assert held.needs_snapshot(least) == (held.log_bytes > bound)
-        assert held.log_bytes < bound + 150_000
+        assert held.needs_snapshot(least) == (held.log_bytes_after_snapshot > bound)
+        assert held.log_bytes_after_snapshot < bound + 150_000
         assert not held.needs_snapshot(), "no such short log is a reason"
         if held.needs_snapshot(least):
             wanted += 1

@@ -9,7 +9,7 @@ from tests.unit.cold_world import DATABASE
 
 from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder
 from raylite.actors.cold.names import SegmentName
-from raylite.actors.cold.segment import IndexedChunk, SegmentIndex
+from raylite.actors.cold.segment import LogChunkIndexRecord, SegmentIndex
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
 
@@ -42,7 +42,7 @@ def line(start: Bookmark, shape: list[tuple[int, bool]], salt: int) -> Line:
 
 def segment(log: Line, first: int, end: int) -> tuple[SegmentName, SegmentIndex]:
     entries = tuple(
-        IndexedChunk(one.bookmark, 0, one.ends_entry, number, 0, 0, 0, 0, 1)
+        LogChunkIndexRecord(one.bookmark, 0, one.ends_entry, number, 0, 0, 0, 0, 1)
         for number, one in enumerate(log[first + 1 : end + 1], first + 1)
     )
     contents = SegmentIndex(DATABASE, log[first].bookmark, entries, ())

@@ -10,7 +10,7 @@ from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, rest
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork, fork_start_position
-from raylite.actors.cold.names import fork_pin_name
+from raylite.actors.cold.names import fork_retention_pin_name
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import BookmarkError, Unreachable
 from raylite.policies.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
@@ -53,7 +53,7 @@ def test_a_fork_begins_as_its_parent_was(parent: Archive, log: Log, tmp_path: Pa
     assert made.snapshot_state.bookmark == base
     assert restored(archive, base, tmp_path / "fork") == log.entries[count - 1].image
     added = objects(parent) - before
-    assert added == {str(made.snapshot_state.name), fork_pin_name(DATABASE, FORK)}, (
+    assert added == {str(made.snapshot_state.name), fork_retention_pin_name(DATABASE, FORK)}, (
         "a manifest and a pin, nothing else"
     )
     held = archive.inspect()
@@ -95,7 +95,7 @@ def test_a_fork_of_a_fork_needs_what_both_have(parent: Archive, log: Log, tmp_pa
     assert second.ancestor_database_ids == {DATABASE, FORK}
     assert len(second.ancestor_log_ranges) == 2
     for owner in (DATABASE, FORK):
-        assert parent.store.read(fork_pin_name(owner, "5ec0")) is not None
+        assert parent.store.read(fork_retention_pin_name(owner, "5ec0")) is not None
     assert (
         restored(Archive(parent.store, "5ec0"), second.snapshot_state.bookmark, tmp_path / "r") == own.image
     )

@@ -23,9 +23,9 @@ from raylite.actors.cold.fork import fork
 from raylite.actors.cold.names import recovery_staging_folder
 from raylite.actors.cold.recovery import (
     RecoveryStagingStore,
-    archive_recovery_entry,
+    log_start_after_recovery,
     plan_recovery,
-    recovered_log_base,
+    upload_epoch_start_entry,
 )
 from raylite.actors.core.history import LogHistory
 from raylite.policies.bookmark import Bookmark, initial_bookmark
@@ -52,7 +52,7 @@ def log(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Log]:
 
 
 def position_of(rebuilt: RecoveryPoint) -> Bookmark:
-    return recovered_log_base(rebuilt, MEMBERS).position
+    return log_start_after_recovery(rebuilt, MEMBERS).position
 
 
 @pytest.mark.parametrize("snapshot", [0, 3])
@@ -67,8 +67,8 @@ def test_it_goes_on_after_the_newest_entry_that_is_archived_far_above_all_epochs
     assert (found.bookmark, found.time_us) == (str(log.position(10)), log.entries[9].time_us)
     assert found.epochs == ((1, 1), (2, 5), (5, 9))
     assert found.epoch == 5 + RECOVERY_EPOCH_JUMP
-    archive_recovery_entry(archive, found, new_run())
-    base = recovered_log_base(found, MEMBERS)
+    upload_epoch_start_entry(archive, found, new_run())
+    base = log_start_after_recovery(found, MEMBERS)
     assert (base.position.epoch, base.position.sequence) == (found.epoch, 11)
     assert base.epoch_table == (*found.epochs, (found.epoch, 11))
     assert base.members == MEMBERS
@@ -85,7 +85,7 @@ def test_whatever_a_primary_of_old_times_uploads_later_counts_for_nothing(log: L
     archive = begun()
     upload(archive, log, [4, 7])
     found = plan_recovery(archive)
-    archive_recovery_entry(archive, found, new_run())
+    upload_epoch_start_entry(archive, found, new_run())
     upload(archive, log, [9, COUNT], 7)
     late = Log(tmp_path / "late", start=log.position(7), image=log.entries[6].image)
     late.empty(found.epoch - 1)
@@ -114,7 +114,7 @@ def test_the_lost_part_of_an_entry_that_was_not_uploaded_whole_is_left_out(tmp_p
         archive.upload_segment(log.start, log.chunks(0, 3) + list(log.entries[3].chunks[:2]))
         found = plan_recovery(archive)
         assert found.bookmark == str(log.position(3))
-        archive_recovery_entry(archive, found, new_run())
+        upload_epoch_start_entry(archive, found, new_run())
         held = archive.inspect()
         assert held is not None
         assert held.newest_restore_point.bookmark == position_of(found)
@@ -171,7 +171,7 @@ def attempts(store: MemoryStore, found: RecoveryPoint) -> Iterator[int]:
         at += 1
         store.writes, store.crash_at = 0, at
         try:
-            archive_recovery_entry(Archive(store, DATABASE), found, new_run())
+            upload_epoch_start_entry(Archive(store, DATABASE), found, new_run())
         except Crash:
             yield at
         else:
@@ -183,7 +183,7 @@ def test_what_was_never_uploaded_begins_empty_and_says_so(tmp_path: Path) -> Non
     archive = Archive(MemoryStore(), DATABASE)
     found = plan_recovery(archive)
     assert found == RecoveryPoint(str(initial_bookmark(DATABASE)), 0, (), RECOVERY_EPOCH_JUMP)
-    archive_recovery_entry(archive, found, new_run())
+    upload_epoch_start_entry(archive, found, new_run())
     assert position_of(found).sequence == 1
     held = archive.inspect()
     assert held is not None
@@ -202,7 +202,7 @@ def test_a_log_without_the_snapshot_before_it_is_corruption_and_no_empty_databas
 def test_bookmarks_up_to_the_last_upload_stand_and_later_ones_are_called_lost(log: Log) -> None:
     archive = begun()
     upload(archive, log, [6])
-    base = recovered_log_base(plan_recovery(archive), MEMBERS)
+    base = log_start_after_recovery(plan_recovery(archive), MEMBERS)
     history = LogHistory(base.position, base.epoch_table)
     for count in range(1, 7):
         history.check_bookmark(log.position(count))
@@ -221,9 +221,9 @@ def test_a_second_rebuild_goes_on_above_the_first(log: Log) -> None:
     archive = begun()
     upload(archive, log, [6])
     first = plan_recovery(archive)
-    archive_recovery_entry(archive, first, new_run())
+    upload_epoch_start_entry(archive, first, new_run())
     second = plan_recovery(archive)
     assert second.bookmark == str(position_of(first))
     assert second.epoch == first.epoch + RECOVERY_EPOCH_JUMP
-    base = recovered_log_base(second, MEMBERS)
+    base = log_start_after_recovery(second, MEMBERS)
     assert [epoch for epoch, _ in base.epoch_table] == [1, 2, first.epoch, second.epoch]

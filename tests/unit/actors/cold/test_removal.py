@@ -30,7 +30,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.marker import OwnerMarker
-from raylite.actors.cold.names import archive_folder, fork_pin_name
+from raylite.actors.cold.names import archive_folder, fork_retention_pin_name
 from raylite.actors.cold.retention import RetentionPass, delete_archive, find_orphaned_forks
 from raylite.actors.core import messages as m
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
@@ -120,7 +120,11 @@ def remove_now(store: MemoryStore, database_id: str) -> bool:
 
 def sweep(store: MemoryStore, database_id: str = DATABASE) -> None:
     store.settle()
-    assert not RetentionPass(Archive(store, database_id), lambda: store.time).delete_expired().failure_reason
+    assert (
+        not RetentionPass(Archive(store, database_id), lambda: store.time)
+        .delete_expired_history()
+        .failure_reason
+    )
 
 
 # One database
@@ -143,8 +147,8 @@ def test_a_fork_goes_with_its_pins_and_what_was_kept_for_it(
     assert remove_now(store, GRANDCHILD)
     assert not of(store, GRANDCHILD)
     for owner in (DATABASE, CHILD):
-        assert fork_pin_name(owner, GRANDCHILD) not in store.objects
-    assert fork_pin_name(DATABASE, CHILD) in store.objects
+        assert fork_retention_pin_name(owner, GRANDCHILD) not in store.objects
+    assert fork_retention_pin_name(DATABASE, CHILD) in store.objects
     family.check(store, tmp_path, {GRANDCHILD})
 
 
@@ -158,7 +162,7 @@ def test_what_forks_need_of_a_database_stays_until_they_go(
         assert of(store, one) < before, "but no more than they need"
         assert not Archive(store, one).list_snapshots()
     family.check(store, tmp_path, {DATABASE, CHILD})
-    assert fork_pin_name(DATABASE, CHILD) not in store.objects
+    assert fork_retention_pin_name(DATABASE, CHILD) not in store.objects
     assert remove_now(store, GRANDCHILD)
     for one in (DATABASE, CHILD):
         assert remove_now(store, one)
@@ -287,13 +291,13 @@ def test_a_fork_that_nobody_knows_is_a_stray_once_nobody_can_be_about_to_make_it
 
 
 def test_a_pin_of_a_fork_of_which_there_is_nothing_else_goes(store: MemoryStore) -> None:
-    store.put(fork_pin_name(OTHER, "aaaa"), b"pin")
+    store.put(fork_retention_pin_name(OTHER, "aaaa"), b"pin")
     assert find_orphaned_forks(store, {OTHER}, store.time) == set()
-    assert fork_pin_name(OTHER, "aaaa") in store.objects, "it may be about to be made"
+    assert fork_retention_pin_name(OTHER, "aaaa") in store.objects, "it may be about to be made"
     assert (
         find_orphaned_forks(store, {OTHER, "aaaa"}, store.time + UNREFERENCED_OBJECT_GRACE_SECONDS) == set()
     )
-    assert fork_pin_name(OTHER, "aaaa") not in store.objects
+    assert fork_retention_pin_name(OTHER, "aaaa") not in store.objects
 
 
 # The registry's part
@@ -432,7 +436,7 @@ def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_pat
         await world.removal.run([], world.now_us())
         await world.look()
         assert not of(world.store, CHILD)
-        assert fork_pin_name(DATABASE, CHILD) not in world.store.objects
+        assert fork_retention_pin_name(DATABASE, CHILD) not in world.store.objects
         assert of(world.store, GRANDCHILD)
         assert await world.notes() == []
 
@@ -479,7 +483,7 @@ def test_nothing_is_removed_while_cold_storage_holds_another_catalogue(tmp_path)
     async def case(world):
         await world.catalogue.delete(await world.make(OTHER), world.now_us())
         world.store.time += COLD_RETENTION_SECONDS
-        world.cold._has_conflicting_archive = lambda: asyncio.sleep(0, True)
+        world.cold._has_conflicting_catalogue_archive = lambda: asyncio.sleep(0, True)
         await world.look()
         assert of(world.store, OTHER)
         assert "conflicting history of the catalogue" in world.cold.last_error_message

@@ -28,7 +28,7 @@ from tests.unit.log_disk import Disk, PowerLoss
 from tests.unit.s3_server import Server
 
 from raylite.actors.cold.archive import Archive, RestorePlan
-from raylite.actors.cold.catch_up import catch_up, catch_up_to
+from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry
 from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
@@ -41,7 +41,7 @@ from raylite.actors.cold.timeline import entry_at_time
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import DatabaseDirectory, remove_restored_files
+from raylite.actors.storage.directory import DatabaseDirectory, remove_cached_restore_files
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -269,9 +269,9 @@ def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
     tiny = TimeTravelFileCache(tmp_path / "past", RealFileSystem(), lambda: now[0], 1)
     assert tiny.get_or_restore_file(archive, log.position(5)).exists(), "what was asked for stays"
     assert len(os.listdir(tmp_path / "past")) == 1
-    remove_restored_files(tmp_path / "past", "another")
+    remove_cached_restore_files(tmp_path / "past", "another")
     assert len(os.listdir(tmp_path / "past")) == 1
-    remove_restored_files(tmp_path / "past", archive.database_id)
+    remove_cached_restore_files(tmp_path / "past", archive.database_id)
     assert os.listdir(tmp_path / "past") == []
 
 
@@ -321,7 +321,7 @@ def test_a_copy_that_may_hold_more_than_cold_storage_goes_on_from_what_it_has(
     archive = begun()
     upload(archive, log, [3, 5])
     directory = DatabaseDirectory.create_and_lock(tmp_path / "copy", 0)
-    generation = catch_up_to(
+    generation = catch_up_file_to_entry(
         archive, DatabaseFileGeneration.create_from_previous(directory, DATABASE), log.position(3)
     )
     generation.set_replay_target_position(log.end)
@@ -365,11 +365,11 @@ def test_a_whole_life_on_a_real_store(
     made = fork(again, "f02c", log.position(9), lambda: 0.0)
     image = restored(Archive(store, "f02c"), made.snapshot_state.bookmark, tmp_path / "r")
     assert image == log.entries[8].image
-    swept = RetentionPass(again, store.now).delete_expired()
+    swept = RetentionPass(again, store.now).delete_expired_history()
     assert (
-        swept.deleted_snapshots,
-        swept.deleted_segments,
-        swept.deleted_snapshot_chunks,
+        swept.deleted_snapshot_count,
+        swept.deleted_segment_count,
+        swept.deleted_snapshot_chunk_count,
         swept.failure_reason,
     ) == (0, 0, 0, "")
 

@@ -26,7 +26,7 @@ from tests.unit.cold_world import (
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState, read_manifest
-from raylite.actors.cold.names import fork_pin_name
+from raylite.actors.cold.names import fork_retention_pin_name
 from raylite.actors.cold.retention import RetentionPass, RetentionResult
 from raylite.actors.cold.snapshot import write_snapshot
 from raylite.actors.cold.timeline import entry_at_time, restorable_range
@@ -98,14 +98,14 @@ def check_kept(store: MemoryStore, log: Log, path: Path, days: int = 30) -> None
 def test_what_is_below_the_newest_snapshot_that_is_old_enough_goes(
     store: MemoryStore, log: Log, tmp_path: Path
 ) -> None:
-    swept = retention(store).delete_expired()
+    swept = retention(store).delete_expired_history()
     archive = Archive(store, DATABASE)
     # On day 45 the snapshot of day 15 is 30 days and a bit old; that of day 20 is not.
-    assert swept.base_snapshot_name == str(archive.list_snapshots()[0][0])
+    assert swept.oldest_kept_snapshot_name == str(archive.list_snapshots()[0][0])
     assert archive.list_snapshots()[0][0].bookmark == log.position(15 * PER_DAY)
-    assert (swept.deleted_snapshots, swept.deleted_segments, swept.failure_reason) == (3, 15, "")
+    assert (swept.deleted_snapshot_count, swept.deleted_segment_count, swept.failure_reason) == (3, 15, "")
     assert len(archive.list_segments()) == DAYS - 15
-    assert restorable_range(archive).oldest.bookmark == log.position(15 * PER_DAY)
+    assert restorable_range(archive).oldest_restore_point.bookmark == log.position(15 * PER_DAY)
     check_kept(store, log, tmp_path / "r")
     with pytest.raises(BookmarkError):
         archive.plan_restore(log.position(20))
@@ -113,7 +113,7 @@ def test_what_is_below_the_newest_snapshot_that_is_old_enough_goes(
 
 def test_a_second_retention_pass_finds_nothing_and_reads_no_chunk_again(store: MemoryStore) -> None:
     keeper = retention(store)
-    assert keeper.delete_expired().deleted_snapshots == 3
+    assert keeper.delete_expired_history().deleted_snapshot_count == 3
     reads: list[str] = []
 
     def note(operation: str, name: str) -> None:
@@ -123,11 +123,11 @@ def test_a_second_retention_pass_finds_nothing_and_reads_no_chunk_again(store: M
     store.fail = note
     again = RetentionPass(
         Archive(store, DATABASE), lambda: store.time, checked=keeper.verified_snapshot_name
-    ).delete_expired()
+    ).delete_expired_history()
     assert (
-        again.deleted_snapshots,
-        again.deleted_segments,
-        again.deleted_snapshot_chunks,
+        again.deleted_snapshot_count,
+        again.deleted_segment_count,
+        again.deleted_snapshot_chunk_count,
         again.failure_reason,
     ) == (0, 0, 0, "")
     assert reads == []
@@ -137,9 +137,9 @@ def test_chunks_that_only_old_manifests_named_go_and_shared_ones_stay(
     store: MemoryStore, log: Log, tmp_path: Path
 ) -> None:
     before = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
-    swept = retention(store).delete_expired()
+    swept = retention(store).delete_expired_history()
     after = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
-    assert swept.deleted_snapshot_chunks == len(before) - len(after) > 0
+    assert swept.deleted_snapshot_chunk_count == len(before) - len(after) > 0
     assert after == named_chunks(store)
     check_kept(store, log, tmp_path / "r")
 
@@ -157,22 +157,22 @@ def test_a_young_database_loses_nothing(log: Log) -> None:
     store.time += COLD_RETENTION_SECONDS - 1
     store.settle()
     before = dict(store.objects)
-    assert retention(store).delete_expired() == RetentionResult()
+    assert retention(store).delete_expired_history() == RetentionResult()
     assert store.objects == before
 
 
 def test_an_archive_without_anything_is_swept_too() -> None:
-    assert retention(MemoryStore()).delete_expired() == RetentionResult()
+    assert retention(MemoryStore()).delete_expired_history() == RetentionResult()
 
 
 @pytest.mark.parametrize("off", [COLD_CLOCK_SKEW_SECONDS + 1, -COLD_CLOCK_SKEW_SECONDS - 1])
 def test_nothing_goes_while_the_clocks_disagree(store: MemoryStore, off: float) -> None:
     store.settle()
     before = dict(store.objects)
-    swept = retention(store, off=off).delete_expired()
+    swept = retention(store, off=off).delete_expired_history()
     assert "the clock of cold storage memory differs" in swept.failure_reason
     assert store.objects == before
-    assert retention(store, off=off * 0.99).delete_expired().deleted_snapshots == 3
+    assert retention(store, off=off * 0.99).delete_expired_history().deleted_snapshot_count == 3
 
 
 def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
@@ -180,17 +180,17 @@ def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
 ) -> None:
     """Of a folder on this machine both clocks are one. Everything but the newest state was gone for good."""
     keeper = RetentionPass(Archive(store, DATABASE), lambda: store.time)
-    assert keeper.delete_expired() == RetentionResult(), (
+    assert keeper.delete_expired_history() == RetentionResult(), (
         "nobody knows yet for how long the clock has been right"
     )
     store.time += DAY
-    assert keeper.delete_expired().deleted_snapshots == 3
+    assert keeper.delete_expired_history().deleted_snapshot_count == 3
     store.time += 60 * DAY
     for _ in range(3):
-        assert keeper.delete_expired().deleted_segments <= 1
+        assert keeper.delete_expired_history().deleted_segment_count <= 1
         store.time += DAY / 4
     store.time -= 60 * DAY
-    keeper.delete_expired()
+    keeper.delete_expired_history()
     check_kept(store, log, tmp_path / "r", days=28)
     assert len(store.list("times")) <= 2
 
@@ -203,10 +203,10 @@ def test_a_retention_shorter_than_the_grace_is_refused(store: MemoryStore) -> No
 def test_a_run_that_is_under_way_keeps_its_chunks(store: MemoryStore) -> None:
     name = f"databases/{DATABASE}/chunks/{'e' * 16}/{'0' * 64}"
     store.put(name, b"of a run whose manifest is not written yet")
-    retention(store).delete_expired()
+    retention(store).delete_expired_history()
     assert name in store.objects
     store.time += UNREFERENCED_OBJECT_GRACE_SECONDS
-    assert retention(store).delete_expired().deleted_snapshot_chunks >= 1
+    assert retention(store).delete_expired_history().deleted_snapshot_chunk_count >= 1
     assert name not in store.objects
 
 
@@ -224,7 +224,7 @@ def test_nothing_goes_unless_the_snapshot_that_stays_was_read_whole(store: Memor
         store.change(chunk, store.objects[chunk][0][:-1] + b"?")
     store.settle()
     before = dict(store.objects)
-    swept = retention(store).delete_expired()
+    swept = retention(store).delete_expired_history()
     assert swept.corrupt_object_names == (chunk,)
     assert chunk in swept.failure_reason
     assert store.objects == before
@@ -237,7 +237,7 @@ def test_nothing_goes_while_the_log_has_a_gap(store: MemoryStore) -> None:
     store.objects.pop(str(name))
     store.settle()
     before = dict(store.objects)
-    assert "has a gap after" in retention(store).delete_expired().failure_reason
+    assert "has a gap after" in retention(store).delete_expired_history().failure_reason
     assert store.objects == before
 
 
@@ -246,7 +246,7 @@ def test_a_manifest_that_cannot_be_read_keeps_all_chunks(store: MemoryStore, log
     made = fork(Archive(store, DATABASE), FORK, log.position(80), lambda: 0.0)
     store.change(str(made.snapshot_state.name), b"damaged")
     chunks = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
-    swept = retention(store).delete_expired()
+    swept = retention(store).delete_expired_history()
     assert swept.corrupt_object_names == (str(made.snapshot_state.name),)
     assert {one.name for one in store.list(f"databases/{DATABASE}/chunks")} == chunks
 
@@ -259,15 +259,15 @@ def test_a_fork_keeps_what_it_needs_of_its_parent_and_no_more(
 ) -> None:
     goal = 11 * PER_DAY + 1
     made = fork(Archive(store, DATABASE), FORK, log.position(goal), lambda: 0.0)
-    swept = retention(store).delete_expired()
-    assert (swept.deleted_snapshots, swept.deleted_segments) == (3, 15 - 2)
+    swept = retention(store).delete_expired_history()
+    assert (swept.deleted_snapshot_count, swept.deleted_segment_count) == (3, 15 - 2)
     path = tmp_path / "r"
     for _ in range(2):
         assert (
             restored(Archive(store, FORK), made.snapshot_state.bookmark, path) == log.entries[goal - 1].image
         )
         store.time += 10 * DAY
-        retention(store).delete_expired()
+        retention(store).delete_expired_history()
     check_kept(store, log, path, days=10)
 
 
@@ -284,24 +284,24 @@ def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Lo
     )
     assert snapshot.ancestor_database_ids == set()
     store.time += COLD_RETENTION_SECONDS + DAY
-    assert retention(store, FORK).delete_expired().deleted_snapshots == 1
-    assert fork_pin_name(DATABASE, FORK) in store.objects
-    swept = retention(store).delete_expired()
-    assert fork_pin_name(DATABASE, FORK) not in store.objects
-    assert swept.deleted_snapshot_chunks > 0
+    assert retention(store, FORK).delete_expired_history().deleted_snapshot_count == 1
+    assert fork_retention_pin_name(DATABASE, FORK) in store.objects
+    swept = retention(store).delete_expired_history()
+    assert fork_retention_pin_name(DATABASE, FORK) not in store.objects
+    assert swept.deleted_snapshot_chunk_count > 0
     assert {one.name for one in store.list(f"databases/{DATABASE}/chunks")} == named_chunks(store)
     assert restored(archive, own.end, tmp_path / "r") == image
     own.close()
 
 
 def test_while_a_fork_is_made_nothing_that_it_may_need_goes(store: MemoryStore) -> None:
-    store.put(fork_pin_name(DATABASE, FORK), b"pin")
+    store.put(fork_retention_pin_name(DATABASE, FORK), b"pin")
     kept = {one.name for kind in ("chunks", "log") for one in store.list(f"databases/{DATABASE}/{kind}")}
-    assert retention(store).delete_expired().deleted_segments == 0
+    assert retention(store).delete_expired_history().deleted_segment_count == 0
     assert kept <= set(store.objects)
     store.time += UNREFERENCED_OBJECT_GRACE_SECONDS
-    assert retention(store).delete_expired().deleted_segments > 0, "nobody makes it any more"
-    assert fork_pin_name(DATABASE, FORK) not in store.objects
+    assert retention(store).delete_expired_history().deleted_segment_count > 0, "nobody makes it any more"
+    assert fork_retention_pin_name(DATABASE, FORK) not in store.objects
 
 
 @pytest.mark.parametrize("outer", ["sweep", "fork"])
@@ -329,7 +329,7 @@ def test_a_retention_pass_and_a_fork_at_once_leave_a_whole_fork_or_none(
 
 
 def sweep_now(store: MemoryStore) -> None:
-    retention(store).delete_expired()
+    retention(store).delete_expired_history()
 
 
 def fork_now(goal: Bookmark, made: list[bool], store: MemoryStore) -> None:
@@ -358,7 +358,7 @@ def test_a_fork_of_a_fork_that_is_made_during_a_retention_pass_keeps_what_its_pa
             store.delete(str(made.snapshot_state.name))
 
     store.fail = move_on
-    retention(store).delete_expired()
+    retention(store).delete_expired_history()
     (name, _) = Archive(store, "5ec0").list_snapshots()[0]
     image = restored(Archive(store, "5ec0"), name.bookmark, tmp_path / "r")
     assert image == log.entries[goal - 1].image
@@ -373,15 +373,15 @@ def test_interrupted_after_any_delete_all_that_is_kept_can_be_restored(
     whole = lived.copy()
     fork(Archive(whole, DATABASE), FORK, log.position(23), lambda: 0.0)
     begun = whole.copy()
-    retention(whole).delete_expired()
+    retention(whole).delete_expired_history()
     deletes = len(begun.objects) - len(whole.objects)
     assert deletes > 15
     for at in range(1, deletes + 1, 3):
         store = begun.copy()
         store.crash_at = at
         with pytest.raises(Crash):
-            retention(store).delete_expired()
+            retention(store).delete_expired_history()
         store.crash_at = None
         check_kept(store, log, tmp_path / "r")
-        retention(store).delete_expired()
+        retention(store).delete_expired_history()
         assert store.objects.keys() == whole.objects.keys()

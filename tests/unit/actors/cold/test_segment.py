@@ -18,7 +18,7 @@ from raylite.actors.cold.names import (
     SnapshotChunkName,
     SnapshotName,
     archive_folder,
-    fork_pin_name,
+    fork_retention_pin_name,
     listing_start_key,
 )
 from raylite.actors.cold.segment import MAGIC, EncodedSegment, SegmentIndex, decode_segment, encode_segment
@@ -285,7 +285,7 @@ def test_an_id_that_would_leave_its_folder_is_refused(database_id: str) -> None:
     with pytest.raises(ParameterError):
         archive_folder(database_id)
     with pytest.raises(ParameterError):
-        fork_pin_name(DATABASE, database_id)
+        fork_retention_pin_name(DATABASE, database_id)
 
 
 def test_a_chunk_has_a_run_and_a_digest() -> None:

@@ -114,8 +114,8 @@ def test_a_time_before_all_that_is_kept_is_refused_with_what_is_kept(hour: Hour)
 
 def test_the_span_is_from_the_first_entry_to_the_last(hour: Hour) -> None:
     found = restorable_range(hour.archive)
-    assert found.oldest.bookmark == hour.log.entries[0].position
-    assert found.newest.bookmark == hour.log.entries[-1].position
+    assert found.oldest_restore_point.bookmark == hour.log.entries[0].position
+    assert found.newest_restore_point.bookmark == hour.log.entries[-1].position
 
 
 def test_what_has_no_archive_has_no_times() -> None:
@@ -132,7 +132,7 @@ def test_below_the_oldest_snapshot_nothing_is_found(hour: Hour) -> None:
     for name, _ in snapshots[:2]:
         kept.store.delete(str(name))
     oldest = snapshots[2][0]
-    assert restorable_range(kept).oldest.bookmark == oldest.bookmark
+    assert restorable_range(kept).oldest_restore_point.bookmark == oldest.bookmark
     assert entry_at_time(kept, oldest.time_us, NOW_US).time_us == oldest.time_us
     with pytest.raises(ParameterError):
         entry_at_time(kept, oldest.time_us - 1, NOW_US)

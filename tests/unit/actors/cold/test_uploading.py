@@ -18,7 +18,7 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.upload_schedule import InspectArchiveAction, UploadSchedule, UploadSegmentAction
 from raylite.actors.cold.uploader import Uploader, chunks_before_clock_regression
 from raylite.actors.core.chunk import parse_chunks_metadata
-from raylite.actors.core.entry_writer import EntryWriter
+from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.limits import (
@@ -78,7 +78,7 @@ def test_what_comes_during_an_upload_waits_from_then_on() -> None:
     core.on_bytes_committed(30, 12.0)
     core.on_segment_uploaded(position(6), position(6), 10, drained=True)
     assert core.state(13.0).pending_upload_bytes == 30
-    assert core.state(13.0).oldest_pending_seconds == 1.0
+    assert core.state(13.0).oldest_pending_entry_age_seconds == 1.0
     assert core.next_attempt_at() == 12.0 + COLD_SEGMENT_SECONDS
 
 
@@ -407,7 +407,7 @@ def test_a_part_of_a_large_entry_that_nobody_has_any_more_is_noticed(log: Log) -
 
         world.source.read = trimmed  # type: ignore[method-assign]
         world.confirm(len(log.entries))
-        await world.wait(world.uploader.log_gap_event.is_set)
+        await world.wait(world.uploader.missing_log_entries_event.is_set)
         await world.stop()
 
     run(work)
@@ -524,7 +524,7 @@ def test_while_the_store_fails_it_says_so_and_goes_on_once_it_works(
         await asyncio.sleep(3600)
         assert 3600 / COLD_LONGEST_RETRY_SECONDS <= len(puts) < 150
         assert world.held[-1] == log.start
-        assert world.uploader.state().oldest_pending_seconds > 3600
+        assert world.uploader.state().oldest_pending_entry_age_seconds > 3600
         world.store.fail = lambda _operation, _name: None
         await world.wait(lambda: world.held[-1] == log.position(10), 2 * COLD_LONGEST_RETRY_SECONDS)
         state = world.uploader.state()
@@ -621,11 +621,11 @@ def test_an_archive_of_another_log_is_a_problem_and_nothing_is_uploaded(log: Log
 
 def test_times_fall_where_the_writers_clock_is_set_back_and_nowhere_else() -> None:
     clock = iter([100, 90, 130, 120, 70, 80])
-    writer = EntryWriter(1, START, 95_000_000, lambda: next(clock) * 1_000_000)
-    times = [writer.create_empty_entry().time_us // 1_000_000 for _ in range(6)]
+    writer = LogEntryWriter(1, START, 95_000_000, lambda: next(clock) * 1_000_000)
+    times = [writer.create_empty_entry().unix_time_us // 1_000_000 for _ in range(6)]
     assert times == [100, 90, 130, 120, 70, 80]
-    steady = EntryWriter(1, START, 95_000_000, lambda: 60_000_000)
-    assert [steady.create_empty_entry().time_us for _ in range(2)] == [95_000_000] * 2, (
+    steady = LogEntryWriter(1, START, 95_000_000, lambda: 60_000_000)
+    assert [steady.create_empty_entry().unix_time_us for _ in range(2)] == [95_000_000] * 2, (
         "was it ahead, or is this behind?"
     )
 
@@ -643,7 +643,7 @@ def test_no_segment_has_a_time_that_falls_and_the_last_one_of_each_shows_it(
     held: int, times: list[int], first: int
 ) -> None:
     clock = iter([one * 1_000_000 for one in times])
-    writer = EntryWriter(1, START, 0, lambda: next(clock))
+    writer = LogEntryWriter(1, START, 0, lambda: next(clock))
     chunks = [
         made.data_source
         for _ in times

@@ -176,7 +176,7 @@ def test_no_promise_is_given_to_another_while_a_lease_runs(data: st.DataObject) 
         message = request(data, number)
         for effect in [*log.receive(message, message, now), *log.tick(now)]:
             match effect:
-                case core.SendReply(reply_to=m.Append() as asked, message=m.Appended(leased=True)):
+                case core.SendReply(reply_to=m.Append() as asked, message=m.Appended(lease_granted=True)):
                     until, holder, epoch = now + DEFAULT_CONFIG.lease_seconds, asked.directory, asked.epoch
                 case core.SendReply(reply_to=m.Append() as asked, message=m.LogMismatch()) if (
                     asked.epoch > epoch

@@ -21,26 +21,26 @@ def _gate(*sequences: int, bound: int = 100) -> CommitWaitQueue[str]:
 
 def test_a_response_waits_until_its_mark_is_committed() -> None:
     gate = _gate(5)
-    assert gate.release_up_to(4) == []
-    assert gate.release_up_to(5) == ["5.0"]
-    assert gate.release_up_to(6) == []
+    assert gate.release_committed_waiters(4) == []
+    assert gate.release_committed_waiters(5) == ["5.0"]
+    assert gate.release_committed_waiters(6) == []
 
 
 def test_a_response_whose_mark_is_committed_passes_at_once() -> None:
     gate = _gate()
-    gate.release_up_to(5)
+    gate.release_committed_waiters(5)
     assert gate.enqueue_unless_committed(5, "late")
     assert len(gate) == 0
 
 
 def test_responses_leave_by_mark_and_then_by_arrival() -> None:
-    assert _gate(7, 5, 7, 6, 5).release_up_to(7) == ["5.1", "5.4", "6.3", "7.0", "7.2"]
+    assert _gate(7, 5, 7, 6, 5).release_committed_waiters(7) == ["5.1", "5.4", "6.3", "7.0", "7.2"]
 
 
 def test_an_older_confirmation_takes_nothing_back() -> None:
     gate = _gate()
-    gate.release_up_to(5)
-    assert gate.release_up_to(3) == []
+    gate.release_committed_waiters(5)
+    assert gate.release_committed_waiters(3) == []
     assert gate.enqueue_unless_committed(5, "late")
 
 
@@ -48,12 +48,12 @@ def test_a_full_gate_refuses_and_holds_what_it_held() -> None:
     gate = _gate(1, 2, bound=2)
     with pytest.raises(Overloaded, match="2 responses that are waiting"):
         gate.enqueue_unless_committed(3, "one too many")
-    assert gate.release_up_to(9) == ["1.0", "2.1"]
+    assert gate.release_committed_waiters(9) == ["1.0", "2.1"]
 
 
 def test_a_full_gate_lets_pass_what_need_not_wait() -> None:
     gate = _gate(bound=1)
-    gate.release_up_to(5)
+    gate.release_committed_waiters(5)
     gate.enqueue_unless_committed(6, "held")
     assert gate.enqueue_unless_committed(5, "at once")
 
@@ -66,11 +66,11 @@ def test_breaking_gives_back_everyone_who_waited_in_order() -> None:
 
 def test_nothing_passes_a_broken_gate_not_even_what_was_committed() -> None:
     gate = _gate()
-    gate.release_up_to(5)
+    gate.release_committed_waiters(5)
     gate.close(_OVER)
     with pytest.raises(NotPrimary):
         gate.enqueue_unless_committed(5, "late")
-    assert gate.release_up_to(9) == []
+    assert gate.release_committed_waiters(9) == []
 
 
 def test_a_gate_keeps_the_error_that_broke_it() -> None:
@@ -83,8 +83,8 @@ def test_a_gate_keeps_the_error_that_broke_it() -> None:
 
 def test_those_who_gave_up_are_taken_out_and_the_others_stay() -> None:
     gate = _gate(7, 5, 6)
-    assert gate.remove_matching(lambda waiter: waiter != "6.2") == ["5.1", "7.0"]
-    assert gate.release_up_to(9) == ["6.2"]
+    assert gate.remove_matching_waiters(lambda waiter: waiter != "6.2") == ["5.1", "7.0"]
+    assert gate.release_committed_waiters(9) == ["6.2"]
 
 
 _STEPS = st.lists(
@@ -110,10 +110,10 @@ def test_a_gate_does_what_a_list_would(steps: list[tuple[str, int]]) -> None:
             model += [waiter] if value > mark else []
         elif verb == "confirm":
             mark = max(mark, value)
-            assert gate.release_up_to(value) == sorted(one for one in model if one[0] <= mark)
+            assert gate.release_committed_waiters(value) == sorted(one for one in model if one[0] <= mark)
             model = [one for one in model if one[0] > mark]
         else:
             gone = {one for one in model if one[1] % value == 0}
-            assert gate.remove_matching(gone.__contains__) == sorted(gone)
+            assert gate.remove_matching_waiters(gone.__contains__) == sorted(gone)
             model = [one for one in model if one not in gone]
         assert len(gate) == len(model)

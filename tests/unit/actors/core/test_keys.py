@@ -42,7 +42,7 @@ def test_whatever_is_not_remembered_is_known_to_be_forgotten(
     assert all(outcomes[one][1] == outcome for one, outcome in known.items())
     last_gone = max((sequence for one, (sequence, _) in outcomes.items() if one not in known), default=0)
     for since in range(len(entries) + 1):
-        assert keys.may_have_evicted_since(since) is (since < last_gone)
+        assert keys.may_have_evicted_keys_since(since) is (since < last_gone)
     assert len(known) <= most
     assert sum(IDEMPOTENCY_KEY_BYTES + len(outcome) for outcome in known.values()) <= most_bytes
     assert known or not outcomes
@@ -64,8 +64,8 @@ def test_they_come_back_from_their_bytes_and_go_on() -> None:
 
 def test_without_bytes_all_up_to_that_entry_is_forgotten() -> None:
     keys = IdempotencyKeys.decode(b"", 9)
-    assert keys.may_have_evicted_since(8)
-    assert not keys.may_have_evicted_since(9)
+    assert keys.may_have_evicted_keys_since(8)
+    assert not keys.may_have_evicted_keys_since(9)
 
 
 def test_damaged_bytes_are_refused() -> None:
@@ -107,4 +107,4 @@ def test_a_key_that_comes_again_counts_once() -> None:
         keys.add_encoded_outcomes(sequence, encode_keyed_outcomes([key(1)]))
     keys.add_encoded_outcomes(4, encode_keyed_outcomes([key(2)]))
     assert keys.find_outcome(key(1)) == b""
-    assert not keys.may_have_evicted_since(3)
+    assert not keys.may_have_evicted_keys_since(3)

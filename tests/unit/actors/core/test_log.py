@@ -43,7 +43,7 @@ def check(index: LogIndex, chunks: Sequence[Chunk], gone: Sequence[Bookmark]) ->
     complete = complete_entries(chunks)
     assert index.chunks == list(chunks)
     assert index.last_entry_position == (complete[-1].position if complete else index.base_position)
-    assert index.tail_timestamp_us == (complete[-1].time_us if complete else 0)
+    assert index.last_entry_timestamp_us == (complete[-1].unix_time_us if complete else 0)
     assert index.members == members(chunks)
     assert index.epoch_table == epochs(chunks)
     assert [index.count_chunks_through(chunk.position) for chunk in chunks] == list(range(1, len(chunks) + 1))
@@ -127,10 +127,10 @@ def test_a_log_that_was_never_told_whom_it_began_with_leaves_old_chunks_to_the_d
     )
     held = StoredLog(LogIndex(initial_bookmark(DATABASE), None, chunks), chunks[-1].position)
     held.log_index.record_locations += [RecordLocation(segment, 0, 1) for segment, _ in enumerate(chunks)]
-    held.unindex_before_segment(20)
+    held.evict_index_before_segment(20)
     assert len(held.log_index.chunks) == 9
-    assert held.base_with_metadata is not None
-    assert (held.base_position, held.base_with_metadata.members) == (
+    assert held.log_base_with_metadata is not None
+    assert (held.base_position, held.log_base_with_metadata.members) == (
         initial_bookmark(DATABASE),
         members_of("a,b,c"),
     )

@@ -19,8 +19,8 @@ def streaming(now: float = 0.0) -> PeerProgress:
     peer = PeerProgress("a/1", Member("a", "1"), START, now)
     peer.start_probe(3, START, 1, now)
     peer.record_send(1, 0, now)
-    peer.record_ack(1, now, leased=True)
-    peer.stream_from(3, START)
+    peer.record_ack(1, now, lease_granted=True)
+    peer.start_streaming_from(3, START)
     return peer
 
 
@@ -38,7 +38,7 @@ def test_a_new_peer_is_away_and_is_sent_nothing() -> None:
     peer = PeerProgress("a/1", Member("a", "1"), START, 0.0)
     assert not peer.is_connected
     assert not peer.can_send(1 << 20)
-    assert not peer.was_sent_since_probe(5)
+    assert not peer.was_message_sent_since_probe(5)
     assert not peer.is_heartbeat_due(100.0)
     assert not peer.should_retry_fetch()
     assert not peer.is_reply_overdue(100.0)
@@ -49,7 +49,7 @@ def test_the_lease_counts_from_when_the_answered_message_was_sent() -> None:
     assert peer.lease_started_at == 1.0
     peer.record_send(2, 10, 2.0)
     peer.record_send(3, 10, 3.0)
-    peer.record_ack(3, 9.0, leased=True)
+    peer.record_ack(3, 9.0, lease_granted=True)
     assert peer.lease_started_at == 3.0
     assert peer.last_reply_at == 9.0
 
@@ -57,9 +57,9 @@ def test_the_lease_counts_from_when_the_answered_message_was_sent() -> None:
 def test_an_answer_that_renewed_no_lease_or_comes_twice_moves_no_lease() -> None:
     peer = streaming()
     peer.record_send(2, 10, 2.0)
-    peer.record_ack(2, 2.5, leased=False)
-    peer.record_ack(2, 2.6, leased=True)
-    peer.record_ack(7, 2.7, leased=True)
+    peer.record_ack(2, 2.5, lease_granted=False)
+    peer.record_ack(2, 2.6, lease_granted=True)
+    peer.record_ack(7, 2.7, lease_granted=True)
     assert peer.lease_started_at == 0.0
 
 
@@ -68,7 +68,7 @@ def test_what_was_on_its_way_over_a_lost_connection_is_never_answered() -> None:
     peer.record_send(2, 10, 5.0)
     peer.disconnect()
     peer.start_probe(3, START, 3, 6.0)
-    peer.record_ack(2, 6.0, leased=True)
+    peer.record_ack(2, 6.0, lease_granted=True)
     assert peer.lease_started_at == 0.0
 
 
@@ -76,7 +76,7 @@ def test_an_answer_to_one_message_says_nothing_of_when_earlier_ones_renewed() ->
     peer = streaming()
     peer.record_send(2, 10, 2.0)
     peer.record_send(3, 10, 3.0)
-    peer.record_ack(3, 4.0, leased=False)
+    peer.record_ack(3, 4.0, lease_granted=False)
     assert peer.lease_started_at == 0.0
 
 
@@ -87,7 +87,7 @@ def test_only_so_many_bytes_are_on_their_way() -> None:
     assert peer.can_send(100)
     peer.record_send(3, 60, 0.0)
     assert not peer.can_send(100)
-    peer.record_ack(2, 0.1, leased=True)
+    peer.record_ack(2, 0.1, lease_granted=True)
     assert peer.can_send(100)
     peer.disconnect()
     assert not peer.can_send(100)
@@ -105,10 +105,10 @@ def test_answers_to_what_was_sent_before_a_probe_are_not_expected() -> None:
     peer = streaming()
     peer.record_send(2, 10, 0.0)
     peer.start_probe(3, START, 3, 0.0)
-    assert not peer.was_sent_since_probe(2)
-    assert peer.was_sent_since_probe(3)
+    assert not peer.was_message_sent_since_probe(2)
+    assert peer.was_message_sent_since_probe(3)
     peer.disconnect()
-    assert not peer.was_sent_since_probe(3)
+    assert not peer.was_message_sent_since_probe(3)
 
 
 def test_what_was_read_for_a_peer_is_what_its_next_answer_should_be_to() -> None:
@@ -116,10 +116,10 @@ def test_what_was_read_for_a_peer_is_what_its_next_answer_should_be_to() -> None
     peer.start_catch_up(START, 1.0)
     peer.record_forwarded_chunks(5, START, 1.0)
     assert (peer.catch_up_position, peer.last_forwarded_position) == (START, START)
-    assert not peer.was_sent_since_probe(4)
-    assert peer.was_sent_since_probe(5)
-    peer.stream_from(4, START)
-    assert (peer.catch_up_position, peer.last_forwarded_position, peer.next_ordinal) == (None, None, 4)
+    assert not peer.was_message_sent_since_probe(4)
+    assert peer.was_message_sent_since_probe(5)
+    peer.start_streaming_from(4, START)
+    assert (peer.catch_up_position, peer.last_forwarded_position, peer.next_chunk_ordinal) == (None, None, 4)
 
 
 def test_a_peer_is_stuck_when_the_oldest_message_has_no_answer_and_nothing_else_was_heard() -> None:
@@ -131,8 +131,8 @@ def test_a_peer_is_stuck_when_the_oldest_message_has_no_answer_and_nothing_else_
     assert peer.is_reply_overdue(1.01 + OVERDUE)
     peer.record_reply(2.0)
     assert not peer.is_reply_overdue(1.99 + OVERDUE)
-    peer.record_ack(2, 2.0, leased=True)
-    peer.record_ack(3, 2.0, leased=True)
+    peer.record_ack(2, 2.0, lease_granted=True)
+    peer.record_ack(3, 2.0, lease_granted=True)
     assert not peer.is_reply_overdue(100.0)
 
 
@@ -159,7 +159,7 @@ def test_a_read_that_came_to_nothing_is_tried_again_unless_the_disk_is_full() ->
     peer.record_disk_full(0.0)
     assert not peer.should_retry_fetch()
     assert peer.is_heartbeat_due(1.0)
-    peer.record_ack(9, 1.0, leased=True, has_space=True)
+    peer.record_ack(9, 1.0, lease_granted=True, has_space=True)
     assert peer.should_retry_fetch()
 
 
@@ -168,16 +168,16 @@ def test_a_full_peer_gets_nothing_until_it_says_that_there_is_room() -> None:
     peer.record_disk_full(1.0)
     assert (peer.has_low_disk_space, peer.is_disk_full, peer.last_reply_at) == (True, True, 1.0)
     assert not peer.can_send(100)
-    peer.record_ack(2, 2.0, leased=True, has_space=False)
+    peer.record_ack(2, 2.0, lease_granted=True, has_space=False)
     assert (peer.has_low_disk_space, peer.is_disk_full) == (True, True)
-    peer.record_ack(3, 3.0, leased=True, has_space=True)
+    peer.record_ack(3, 3.0, lease_granted=True, has_space=True)
     assert (peer.has_low_disk_space, peer.is_disk_full) == (False, False)
     assert peer.can_send(100)
 
 
 def test_a_peer_with_little_room_is_still_sent_what_there_is() -> None:
     peer = streaming()
-    peer.record_ack(2, 2.0, leased=True, has_space=False)
+    peer.record_ack(2, 2.0, lease_granted=True, has_space=False)
     assert (peer.has_low_disk_space, peer.is_disk_full) == (True, False)
     assert peer.can_send(100)
 

@@ -7,7 +7,7 @@ import pytest
 from tests.scenarios.names import DATABASE, Entries, member_of, members_of
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.gate import HeldResponse
+from raylite.actors.core.gate import ResponseAwaitingCommit
 from raylite.actors.core.primary import PrimaryPhase, PrimaryStateMachine
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
@@ -70,7 +70,7 @@ def test_a_newcomer_that_is_connected_from_an_earlier_membership_is_asked_at_onc
     newcomer = follower_peer_id(member_of("d"))
     core.on_follower_connected(newcomer, 0.0)
     asked = core.change_members(members_of("a,b,d").current, 0.0)
-    assert [effect.peer for effect in asked if isinstance(effect, SendAppend)] == [newcomer]
+    assert [effect.peer_id for effect in asked if isinstance(effect, SendAppend)] == [newcomer]
     core.on_peer_disconnected(newcomer)
     assert not any(
         isinstance(one, SendAppend) for one in core.change_members(members_of("a,b,d").current, 0.0)
@@ -104,7 +104,7 @@ def test_followers_that_are_connected_are_asked_as_the_reign_begins() -> None:
     promised = m.Promised(DATABASE, 0, 1, start, start, start, MEMBERS)
     assert core.on_reply(A, promised, 0.0) == []
     begun = core.on_reply(B, promised, 0.0)
-    assert [effect.peer for effect in begun if isinstance(effect, SendAppend)] == [A, C]
+    assert [effect.peer_id for effect in begun if isinstance(effect, SendAppend)] == [A, C]
 
 
 def test_the_followers_that_agree_are_told() -> None:
@@ -148,7 +148,10 @@ def test_gate_holds_every_admitted_query_including_transaction_steps() -> None:
     for number in range(3 * WAITING_QUERIES):
         core.query_gate.admit(None, 0.0, in_transaction=number >= 2 * WAITING_QUERIES)
         assert (
-            core.query_gate.on_query_finished(HeldResponse(number, pending.position, True, 30.0), 0.0) == []
+            core.query_gate.on_query_finished(
+                ResponseAwaitingCommit(number, pending.position, True, 30.0), 0.0
+            )
+            == []
         )
     with pytest.raises(Overloaded):
         core.query_gate.admit(None, 0.0, in_transaction=True)

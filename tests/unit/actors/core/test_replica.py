@@ -72,16 +72,16 @@ def test_what_a_replica_shows_is_committed_and_in_its_file(data: st.DataObject) 
         mark = data.draw(st.sampled_from([position for position in allowed if position in positions]))
         chunks = [ENTRIES.encoded(ENTRIES.name_of(chunk.position)) for chunk in path[first:end]]
         message = m.Append(DATABASE, "", number, epoch, "", positions[first], chunks, positions[end], mark)
-        before = log.published_position
+        before = log.reader_visible_position
         for effect in log.receive(message):
             file.carry_out(effect)
-        assert log.published_position in allowed
-        assert log.published_position >= before
-        assert log.published_position == before or log.published_position.sequence <= mark.sequence
-        assert file.positions()[file.shown] == log.published_position
+        assert log.reader_visible_position in allowed
+        assert log.reader_visible_position >= before
+        assert log.reader_visible_position == before or log.reader_visible_position.sequence <= mark.sequence
+        assert file.positions()[file.shown] == log.reader_visible_position
         assert file.chunks[file.shown :] == log.unpublished_chunks
         assert log.last_chunk_position == file.positions()[-1]
-        assert log.log_history.last_entry_position == log.published_position
+        assert log.log_history.last_entry_position == log.reader_visible_position
 
 
 def test_a_copy_that_could_not_write_holds_nothing_behind_what_it_shows() -> None:
@@ -91,7 +91,7 @@ def test_a_copy_that_could_not_write_holds_nothing_behind_what_it_shows() -> Non
     data = [entries.encoded("1/2"), entries.encoded("1/3")]
     log.receive(m.Append(DATABASE, "", 1, 1, "", first.position, data, third.position, second.position))
     log.roll_back(first.position)
-    assert (log.published_position, log.last_chunk_position) == (first.position, first.position)
+    assert (log.reader_visible_position, log.last_chunk_position) == (first.position, first.position)
     (answer,) = log.receive(
         m.Append(DATABASE, "", 2, 1, "", third.position, [], third.position, third.position)
     )

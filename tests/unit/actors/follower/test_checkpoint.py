@@ -47,7 +47,7 @@ def written(checkpoint: Checkpoint) -> tuple[Disk, bytes]:
     disk = Disk()
     disk.make_directory(DIRECTORY)
     log_checkpoint.write(disk, DIRECTORY, checkpoint)
-    descriptor = disk.open(DIRECTORY / log_checkpoint.FILE_NAME)
+    descriptor = disk.open(DIRECTORY / log_checkpoint.CHECKPOINT_FILE_NAME)
     return disk, disk.pread(descriptor, disk.size(descriptor), 0)
 
 
@@ -92,7 +92,7 @@ def test_no_other_bytes_are_a_checkpoint(data: bytes) -> None:
 
 def test_a_damaged_one_counts_as_none() -> None:
     disk, encoded = written(Checkpoint(3, ()))
-    disk.flip(DIRECTORY / log_checkpoint.FILE_NAME, len(encoded) - 1)
+    disk.flip(DIRECTORY / log_checkpoint.CHECKPOINT_FILE_NAME, len(encoded) - 1)
     assert log_checkpoint.read(disk, DIRECTORY) is None
 
 

@@ -107,7 +107,7 @@ def _encoded(members: Members | None) -> bytes:
     return msgspec.msgpack.encode(members)
 
 
-LATER_US = int(limits.REPEAT_DATABASE_DROP_DELAY_SECONDS * 1_000_000)
+LATER_US = int(limits.RESEND_LOG_DROP_DELAY_SECONDS * 1_000_000)
 
 
 def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_back() -> None:

@@ -14,7 +14,7 @@ import pytest
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, OWNER, begin, entries, entry, observe, opened, position_of
 
-from raylite.actors.core.log import UnindexedRange
+from raylite.actors.core.log import UnindexedLogRange
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -542,7 +542,7 @@ def test_a_disk_that_cannot_reserve_for_another_reason_breaks_the_journal(tmp_pa
 def test_a_part_whose_segments_were_removed_meanwhile_is_missed_and_ends_nothing(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path, OWNER, segment_bytes=256 << 10)
     position = initial_bookmark("shop")
-    part = UnindexedRange(LogBase(position, Members(())), position, 7, 8)
+    part = UnindexedLogRange(LogBase(position, Members(())), position, 7, 8)
     with pytest.raises(Corrupt, match="a segment file is missing"):
         journal.read_unindexed_chunks("shop", part, position, 1000)
     journal.close()

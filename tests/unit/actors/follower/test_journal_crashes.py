@@ -107,7 +107,7 @@ class Life:
         self._written = []
         if self.random.random() < 0.3:
             for state in self._stored.values():
-                state.unindex_before_segment(self._reached)
+                state.evict_index_before_segment(self._reached)
 
     def _discard(self, journal: Journal) -> None:
         """Segments that nobody needs go, whatever is written and not yet synced."""

@@ -34,7 +34,7 @@ def damaged(part="record"):
         disk.flip(path, segments.BLOCK_BYTES + 9)
     else:
         checkpoint.write(disk, DIRECTORY, Checkpoint(1, ()))
-        disk.flip(path := DIRECTORY / checkpoint.FILE_NAME, 12)
+        disk.flip(path := DIRECTORY / checkpoint.CHECKPOINT_FILE_NAME, 12)
     return disk, disk.bytes_of(path)
 
 

@@ -23,8 +23,8 @@ from raylite.actors.core.log_effects import (
 )
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.records import (
-    POSITION_BYTES,
-    SYNCED,
+    ENCODED_LOG_POSITION_BYTES,
+    SYNC_MARK_RECORD,
     JournalChange,
     JournalRecord,
     RecordEncoder,
@@ -32,7 +32,7 @@ from raylite.actors.follower.records import (
     RecordHeader,
     RecordKind,
     StoreFollowerJoined,
-    decode_change,
+    decode_journal_change,
     decode_position,
     decode_record_header,
     encode_record_fields,
@@ -90,7 +90,7 @@ def test_records_come_back_as_they_were_one_behind_the_other(made: list[JournalR
     for record, location in zip(made, locations, strict=True):
         head = head_of(data, index, offset + index)
         seen.add(record.database)
-        assert (head.database, head.segment_database_count, head.synced_offset) == (
+        assert (head.database, head.database_count_in_segment, head.segment_fsynced_offset) == (
             record.database,
             len(seen),
             77,
@@ -101,7 +101,7 @@ def test_records_come_back_as_they_were_one_behind_the_other(made: list[JournalR
             head.end_offset - head.start_offset,
         )
         payload = memoryview(data)[head.payload_offset - offset : head.end_offset - offset]
-        assert decode_change(head.kind, payload) == record.change
+        assert decode_journal_change(head.kind, payload) == record.change
         index += location.size_bytes
     assert (index, encoder.end_offset) == (len(data), offset + len(data))
 
@@ -118,7 +118,7 @@ def test_a_chunk_is_its_place_and_its_bytes(position: Bookmark, encoded: bytes) 
     assert decode_position(memoryview(data)[head.payload_offset :]) == position
     with pytest.raises(Corrupt, match="27 bytes"):
         decode_position(memoryview(data)[head.payload_offset :][:27])
-    assert data[head.payload_offset + POSITION_BYTES :] == encoded
+    assert data[head.payload_offset + ENCODED_LOG_POSITION_BYTES :] == encoded
 
 
 @given(records, st.data())
@@ -140,7 +140,7 @@ def test_a_record_passes_only_in_its_own_place_with_its_own_salt_and_whole(
 @given(st.integers(0, 20), st.binary(max_size=40))
 def test_whatever_bytes_a_payload_has_it_is_a_change_or_corrupt(kind: int, payload: bytes) -> None:
     try:
-        change = decode_change(kind, memoryview(payload))
+        change = decode_journal_change(kind, memoryview(payload))
     except Corrupt:
         return
     assert kind not in (RecordKind.CHUNK, RecordKind.SYNC_MARK)
@@ -150,9 +150,9 @@ def test_whatever_bytes_a_payload_has_it_is_a_change_or_corrupt(kind: int, paylo
 
 def test_a_mark_names_no_database_and_counts_for_none() -> None:
     encoder = RecordEncoder(1, SALT, 0, 40, {b"a"})
-    encoder.add(SYNCED)
+    encoder.add(SYNC_MARK_RECORD)
     head = head_of(encoder.to_bytes(), 0, 0)
-    assert (head.kind, head.database, head.segment_database_count, head.synced_offset) == (
+    assert (head.kind, head.database, head.database_count_in_segment, head.segment_fsynced_offset) == (
         RecordKind.SYNC_MARK,
         "",
         1,
@@ -174,7 +174,7 @@ def test_a_segments_header_is_read_from_either_copy_and_only_under_its_own_numbe
 
 def test_a_record_of_a_later_version_is_refused_not_taken_for_damage() -> None:
     encoder = RecordEncoder(1, SALT, 0, 0, set())
-    encoder.add(SYNCED)
+    encoder.add(SYNC_MARK_RECORD)
     fixed = bytearray(encoder.to_bytes()[:-4])
     fixed[12] = 2
     later = bytes(fixed) + struct.pack(">I", zlib.crc32(fixed))
@@ -194,4 +194,4 @@ def test_a_record_of_a_database_whose_id_is_no_text_is_no_record() -> None:
 )
 def test_a_payload_that_is_longer_than_its_kind_has_is_refused(kind: RecordKind) -> None:
     with pytest.raises(Corrupt):
-        decode_change(kind, memoryview(initial_bookmark("a").pack() + b"x"))
+        decode_journal_change(kind, memoryview(initial_bookmark("a").pack() + b"x"))

@@ -18,12 +18,12 @@ limits.LOG_BYTES = int(sys.argv[3])
 log.start_logging(Path(sys.argv[1]), sys.argv[2])
 log.write_event(log.Event("state", "serving", "primary", "weur", "shop", 3, "a bookmark"))
 log.write_event(log.Event("problem", "the disk is full"))
-log.write_audit_record(log.AuditRecord("app", "delete", "shop", log.AUDIT_OUTCOME_DONE))
+log.write_audit_record(log.AuditRecord("app", "delete", "shop", log.AUDIT_OUTCOME_SUCCEEDED))
 try:
     1 / 0
 except ZeroDivisionError:
     logging.getLogger("raylite.anything").exception("a defect")
-log.close(10)
+log.flush_log_before_exit(10)
 """
 
 

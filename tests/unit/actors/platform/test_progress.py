@@ -20,7 +20,7 @@ def tick():
         time.sleep(0.01)
 
 async def main():
-    progress.make_loop_observable()
+    progress.enable_loop_stall_detection()
     threading.Thread(target=tick, daemon=True).start()  # as Ray's threads do, it runs although the loop does not
     print(flush=True)
     while sys.argv[1] == "spinning":

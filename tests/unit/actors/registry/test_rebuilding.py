@@ -12,7 +12,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import parse_chunks_metadata
-from raylite.actors.core.entry_writer import EntryWriter
+from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder, SurvivingFollowerLogs
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.catalogue import DatabaseEntry
@@ -71,7 +71,7 @@ def test_while_a_quorum_answers_nothing_is_lost() -> None:
 def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path) -> None:
     """No segment may have a time below that of the one before in it."""
     clock = iter((100, 101, 40, 41, 42))
-    writer = EntryWriter(1, initial_bookmark("db"), 0, lambda: next(clock) * 1_000_000)
+    writer = LogEntryWriter(1, initial_bookmark("db"), 0, lambda: next(clock) * 1_000_000)
     chunks = [
         made.data_source
         for made in (writer.create_empty_entry() for _ in range(5))

@@ -36,12 +36,12 @@ class World:
     """A supervised cluster in virtual time, whose actors run on node 1 and stand still.
 
     Attributes:
-        leased: Returns whether the followers grant a lease, given the seconds since the report.
+        lease_granted: Returns whether the followers grant a lease, given the seconds since the report.
         seconds: The time that the last report took.
     """
 
-    def __init__(self, *, leased: bool = False) -> None:
-        self.cluster, self.leased, self.seconds = FakeCluster(FIVE), lambda _: leased, 0.0
+    def __init__(self, *, lease_granted: bool = False) -> None:
+        self.cluster, self.lease_granted, self.seconds = FakeCluster(FIVE), lambda _: lease_granted, 0.0
         self.is_deleted, self.is_asleep = False, False
         self.founded: list[str] = []
         self.detector = liveness.FailureDetector(self.cluster, lambda: SITES)
@@ -55,7 +55,7 @@ class World:
     async def _inspect(self, database: str, member: Member) -> object:
         position = initial_bookmark(database)
         return m.LogStatus(
-            database, "x", 1, position, position, MEMBERS, 1.5 * self.leased(now() - self._began)
+            database, "x", 1, position, position, MEMBERS, 1.5 * self.lease_granted(now() - self._began)
         )
 
     async def _found(self, entry: DatabaseEntry) -> None:
@@ -106,7 +106,7 @@ def test_a_missed_primary_is_ended_and_started_away_from_its_node_if_its_region_
 @pytest.mark.parametrize("since", [0, 0.1])
 def test_a_primary_that_a_quorum_gives_a_lease_is_left_alone(since) -> None:
     world = World()
-    world.leased = lambda seconds: seconds >= since
+    world.lease_granted = lambda seconds: seconds >= since
     assert world.miss() == [False]
     assert world.cluster.done == []
 
@@ -154,7 +154,7 @@ def test_primary_that_responds_without_a_lease_is_replaced_only_if_that_can_help
 
 def test_primary_that_responds_has_time_to_renew_its_lease():
     world = World()
-    world.cluster.state, world.leased = "open", lambda seconds: seconds > 1
+    world.cluster.state, world.lease_granted = "open", lambda seconds: seconds > 1
     assert world.miss() == [False]
 
 
@@ -192,7 +192,7 @@ def test_what_belongs_to_a_database_that_is_gone_is_neither_ended_nor_started() 
 
 
 @pytest.mark.parametrize(
-    ("changes", "leased", "seconds"),
+    ("changes", "lease_granted", "seconds"),
     [
         ({}, False, 0),
         ({}, True, None),
@@ -203,8 +203,8 @@ def test_what_belongs_to_a_database_that_is_gone_is_neither_ended_nor_started() 
         ({"is_progressing": True, "cpu_share": 0.2}, False, 5 * liveness.MAX_UNRESPONSIVE_CPU_SECONDS),
     ],
 )
-def test_registry_has_failed_only_if_it_stands_still_without_a_lease(changes, leased, seconds):
-    world = World(leased=leased)
+def test_registry_has_failed_only_if_it_stands_still_without_a_lease(changes, lease_granted, seconds):
+    world = World(lease_granted=lease_granted)
     vars(world.cluster).update(changes)
     failure = world.fail_registry()
     assert (failure and world.seconds) == (

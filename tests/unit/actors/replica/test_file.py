@@ -94,7 +94,7 @@ def test_entries_without_pages_move_the_position_alone(copy: Copy, primary: Prim
     assert copy.file.checkpoint()
     copy.apply(primary.empty())
     assert copy.file.checkpoint()
-    assert copy.file.file_record.applied_position == primary.tail
+    assert copy.file.stored_file_metadata.applied_position == primary.tail
 
 
 def test_entries_that_were_truncated_leave_nothing(copy: Copy, primary: Primary) -> None:
@@ -174,8 +174,8 @@ def test_after_a_checkpoint_the_file_is_the_primary_s(copy: Copy, primary: Prima
     before = copy.file.wal_bytes
     assert copy.file.checkpoint()
     assert copy.file.wal_bytes < before
-    assert copy.file.file_record.applied_position == primary.tail
-    assert copy.file.file_record.goal is None
+    assert copy.file.stored_file_metadata.applied_position == primary.tail
+    assert copy.file.stored_file_metadata.replay_target_position is None
     copy.check(whole=True)
     copy.apply(primary.run("INSERT INTO t (x) VALUES (1)"))
     copy.check(whole=True)
@@ -233,8 +233,8 @@ def test_a_snapshot_is_kept_through_publications_and_checkpoints(copy: Copy, pri
     assert copy.process.ask("hold", far) == old
     copy.apply(*primary.entries[3:5])
     assert not copy.file.checkpoint(), "a snapshot needs the WAL"
-    assert copy.file.file_record.applied_position == initial_bookmark(DATABASE)
-    assert copy.file.file_record.goal == primary.entries[4].position
+    assert copy.file.stored_file_metadata.applied_position == initial_bookmark(DATABASE)
+    assert copy.file.stored_file_metadata.replay_target_position == primary.entries[4].position
     copy.apply(primary.entries[5])
     copy.check(whole=True)
     assert state_of(near) == copy.process.ask("state", far) == old
@@ -255,7 +255,7 @@ def test_a_reader_at_the_end_of_the_wal_delays_its_restart_and_nothing_else(
     near.execute("BEGIN")
     seen = state_of(near)
     assert not copy.file.checkpoint(), "the WAL cannot begin anew under the reader"
-    assert copy.file.file_record.applied_position == primary.entries[3].position
+    assert copy.file.stored_file_metadata.applied_position == primary.entries[3].position
     copy.file.publish(primary.entries[4].position)
     copy.apply(primary.entries[5])
     copy.check(whole=True)
@@ -298,10 +298,14 @@ def test_a_checkpoint_is_due_by_the_size_of_the_wal_and_not_at_each_try(copy: Co
     state_of(near)
     copy.apply(primary.run(f"INSERT INTO t (x) VALUES (randomblob({half}))"))
     copy.file.checkpoint_if_due()
-    assert copy.file.file_record.goal == primary.tail, "it was tried, and held back"
+    assert copy.file.stored_file_metadata.replay_target_position == primary.tail, (
+        "it was tried, and held back"
+    )
     copy.apply(primary.run("INSERT INTO t (x) VALUES (1)"))
     copy.file.checkpoint_if_due()
-    assert copy.file.file_record.goal != primary.tail, "it was not tried again for a page"
+    assert copy.file.stored_file_metadata.replay_target_position != primary.tail, (
+        "it was not tried again for a page"
+    )
     near.execute("COMMIT")
     copy.apply(primary.run(f"INSERT INTO t (x) VALUES (randomblob({half}))"))
     copy.file.checkpoint_if_due()

@@ -23,7 +23,7 @@ from raylite.actors.replica.wal_index import (
     FIRST_BLOCK_FRAMES,
     FRAMES_PER_BLOCK,
     HEADER_BYTES,
-    IndexHeader,
+    WalIndexHeader,
 )
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -264,7 +264,7 @@ def same_index(copy: Copy) -> bool:
     theirs = side.with_name("side-shm").read_bytes()
     mine = read_elsewhere(copy.file.database_path.with_name("database-shm"))
     recovered.close()
-    header, found = IndexHeader.decode(theirs[:48]), IndexHeader.decode(mine[:48])
+    header, found = WalIndexHeader.decode(theirs[:48]), WalIndexHeader.decode(mine[:48])
     assert mine[:48] == mine[48:96]
     assert (found.committed_frame_count, found.database_page_count, found.checksum, found.salts) == (
         header.committed_frame_count, header.database_page_count, header.checksum, header.salts,

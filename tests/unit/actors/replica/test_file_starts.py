@@ -161,7 +161,7 @@ class Robbed(DatabaseDirectory):
 
     def write_file_metadata(self, record: DatabaseFileMetadata) -> None:
         super().write_file_metadata(record)
-        if self.thief and not record.goal:
+        if self.thief and not record.replay_target_position:
             self.thief.execute("BEGIN IMMEDIATE")
 
 
@@ -215,7 +215,7 @@ def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_visible(copy: Co
     half_copied(copy, primary)
     assert not copy.file.is_consistent
     Engine.open_replica_reader(str(copy.file.database_path)).close()
-    assert copy.file.consistency_target == primary.entries[4].position
+    assert copy.file.min_consistent_position == primary.entries[4].position
     copy.append(*primary.entries[2:4])
     copy.file.publish(primary.entries[3].position)
     assert not copy.file.is_consistent
@@ -226,7 +226,7 @@ def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_visible(copy: Co
     assert copy.file.is_consistent
     copy.check(whole=True)
     assert copy.file.checkpoint()
-    assert copy.file.file_record.goal is None
+    assert copy.file.stored_file_metadata.replay_target_position is None
     copy.close()
     primary.checkpoint()
     assert copy.file.database_path.read_bytes() == primary.path.read_bytes()

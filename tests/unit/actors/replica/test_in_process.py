@@ -27,7 +27,7 @@ from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import ResultLimits
-from raylite.actors.storage.directory import READER_POSITION_FILE, DatabaseDirectory
+from raylite.actors.storage.directory import REPLICA_POSITION_FILE_NAME, DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies import limits
 from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
@@ -62,7 +62,7 @@ def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
 
 @pytest.fixture
 def reader(tmp_path: Path, copy: Copy) -> Iterator[InProcessReplica]:
-    found = InProcessReplica.find(tmp_path / "replica")
+    found = InProcessReplica.find_live_replica(tmp_path / "replica")
     assert found
     with closing(found):
         yield found
@@ -126,7 +126,7 @@ def test_what_takes_long_is_ended_and_left_to_the_replica(reader: InProcessRepli
 
 
 def test_a_mark_that_is_torn_is_not_believed(copy: Copy, reader: InProcessReplica) -> None:
-    marks = copy.file.database_path.with_name(READER_POSITION_FILE)
+    marks = copy.file.database_path.with_name(REPLICA_POSITION_FILE_NAME)
     with marks.open("r+b", buffering=0) as file:
         for torn in range(0, 4 * PACKED_BOOKMARK_BYTES, 7):
             file.seek(torn)
@@ -145,7 +145,7 @@ def test_a_replica_that_does_not_say_that_it_lives_is_not_read(
     assert reader.is_alive
     monkeypatch.setattr(limits, "IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS", 0.0)
     assert not reader.is_alive
-    assert InProcessReplica.find(tmp_path / "replica") is None
+    assert InProcessReplica.find_live_replica(tmp_path / "replica") is None
 
 
 def test_after_a_restart_of_the_machine_a_copy_is_none_before_its_replica_is_back(
@@ -153,7 +153,7 @@ def test_after_a_restart_of_the_machine_a_copy_is_none_before_its_replica_is_bac
 ) -> None:
     """It was not synced; and the clock may show any time, that of the replica's last sign of life, too."""
     monkeypatch.setattr(machine.current_machine, "boot_id", lambda: "another")
-    assert InProcessReplica.find(tmp_path / "replica") is None
+    assert InProcessReplica.find_live_replica(tmp_path / "replica") is None
 
 
 def test_a_copy_that_began_empty_is_read_once_it_has_what_was_committed_then(
@@ -165,7 +165,7 @@ def test_a_copy_that_began_empty_is_read_once_it_has_what_was_committed_then(
         ReplicaFile(DatabaseFileGeneration.create_from_previous(directory, DATABASE), catches_up=True)
     ) as file:
         file.write_heartbeat()
-        found = InProcessReplica.find(tmp_path / "new")
+        found = InProcessReplica.find_live_replica(tmp_path / "new")
         assert found
         with closing(found):
             file.set_catch_up_target(primary.entries[2].position)
@@ -182,7 +182,7 @@ def test_a_process_keeps_few_connections_of_threads_that_have_ended(
 
     def opened() -> int:
         files = [os.path.realpath(one) for one in Path("/proc/self/fd").iterdir()]
-        return sum(one.endswith(READER_POSITION_FILE) for one in files)
+        return sum(one.endswith(REPLICA_POSITION_FILE_NAME) for one in files)
 
     monkeypatch.setattr(limits, "MAX_IDLE_IN_PROCESS_CONNECTIONS", 2)
     before = opened()
@@ -208,7 +208,7 @@ def test_a_fork_reads_nothing_and_leaves_its_parents_connections_alone(
     child = os.fork()
     if not child:
         try:
-            os._exit(reader.is_alive or InProcessReplica.find(tmp_path / "replica") is not None)
+            os._exit(reader.is_alive or InProcessReplica.find_live_replica(tmp_path / "replica") is not None)
         finally:
             os._exit(2)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
@@ -219,7 +219,7 @@ def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
     tmp_path: Path, copy: Copy, reader: InProcessReplica, primary: Primary
 ) -> None:
     assert count(reader)
-    marks = (copy.file.database_path.with_name(READER_POSITION_FILE)).open("rb")
+    marks = (copy.file.database_path.with_name(REPLICA_POSITION_FILE_NAME)).open("rb")
     machine.current_machine.lock_file_shared(marks.fileno())
     copy.close()
     begun: list[DatabaseFileGeneration] = []
@@ -237,7 +237,7 @@ def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
     marks.close()
     successor.join(10)
     assert begun
-    assert not begun[0].is_new
+    assert not begun[0].is_newly_created_file
     assert not reader.is_alive
     assert count(reader) is None
 
@@ -249,7 +249,7 @@ def test_while_it_reads_it_shares_the_lock_that_the_next_process_takes(
 
     def observed(engine: Engine, *options: Any) -> Any:
         with (
-            copy.file.database_path.with_name(READER_POSITION_FILE).open("rb") as marks,
+            copy.file.database_path.with_name(REPLICA_POSITION_FILE_NAME).open("rb") as marks,
             pytest.raises(BlockingIOError),
         ):
             machine.current_machine.lock_file(marks.fileno())
@@ -322,7 +322,7 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
 
     monkeypatch.setattr(shutil, "rmtree", slowly)
     directory = DatabaseDirectory.create_and_lock(tmp_path / "replica", 0)
-    assert DatabaseFileGeneration.create_from_previous(directory, DATABASE).is_new
+    assert DatabaseFileGeneration.create_from_previous(directory, DATABASE).is_newly_created_file
     directory.unlock()
     assert found == [None] * 3
 
@@ -331,11 +331,11 @@ def test_a_reader_that_never_ends_costs_the_next_process_its_copy_and_nothing_el
     tmp_path: Path, copy: Copy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "LEASE_SECONDS", 0.05)
-    with copy.file.database_path.with_name(READER_POSITION_FILE).open("rb") as marks:
+    with copy.file.database_path.with_name(REPLICA_POSITION_FILE_NAME).open("rb") as marks:
         machine.current_machine.lock_file_shared(marks.fileno())
         copy.close()
         directory = DatabaseDirectory.create_and_lock(tmp_path / "replica", 0)
-        assert DatabaseFileGeneration.create_from_previous(directory, DATABASE).is_new
+        assert DatabaseFileGeneration.create_from_previous(directory, DATABASE).is_newly_created_file
         directory.unlock()
 
 

@@ -88,7 +88,7 @@ def test_idle_replica_reports_no_lag(monkeypatch):
     now = [100.0]
     monkeypatch.setattr(database, "boottime", lambda: now[0])
     monkeypatch.setattr(database, "wall_us", lambda: 7_000_000)
-    shown = database.VisiblePosition(initial_bookmark("id"))
+    shown = database.VisibleLogPositionTracker(initial_bookmark("id"))
     assert shown.recent_lag_ms is None
     shown.advance(Publish(initial_bookmark("id"), 1_000_000))
     assert shown.recent_lag_ms == 6000

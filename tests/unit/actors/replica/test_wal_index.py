@@ -17,13 +17,13 @@ from raylite.actors.replica.wal_index import (
     FRAMES_PER_BLOCK,
     HASH_SLOTS_PER_BLOCK,
     HEADER_BYTES,
-    IndexHeader,
     WalIndex,
+    WalIndexHeader,
 )
 from raylite.actors.storage.files import RealWalFileOperations
 from raylite.policies.errors import Corrupt
 
-HEADER = IndexHeader(7, 5, 3, (1, 2), b"saltsalt")
+HEADER = WalIndexHeader(7, 5, 3, (1, 2), b"saltsalt")
 
 
 def find(shm: bytes, page: int, last: int) -> int:

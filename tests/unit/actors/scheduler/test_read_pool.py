@@ -12,7 +12,7 @@ import apsw
 import pytest
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.read_pool import ReadPool, WriterCounters
+from raylite.actors.scheduler.read_pool import ReadPool, WriterChangeCounters
 from raylite.actors.scheduler.request import RequestEvent, RequestState, ScheduledRequest
 from raylite.actors.scheduler.resources import SqlResources
 from raylite.actors.scheduler.workers import DatabaseWorkers
@@ -63,10 +63,10 @@ class Host:
     def occupy_long_read_connections(self) -> list[Read]:
         return [self.submit(ENDLESS) for _ in range(limits.READ_CONNECTIONS)]
 
-    def wait_for_read_position(self, deadline: float) -> Bookmark:
+    def wait_for_position_seen_by_reads(self, deadline: float) -> Bookmark:
         return initial_bookmark("0123456789abcdef")
 
-    def writer_counters(self) -> WriterCounters:
+    def writer_change_counters(self) -> WriterChangeCounters:
         return 1, 2, 3
 
     def is_committing(self) -> bool:

@@ -471,7 +471,12 @@ def test_what_has_only_read_for_long_is_put_aside(database: Database, tmp_path: 
             LONG,
         ),
     ):
-        assert (found.over_budget_sql, found.results, found.wrote, found.error) == (text, [], False, None)
+        assert (found.sql_over_time_budget, found.results, found.wrote, found.error) == (
+            text,
+            [],
+            False,
+            None,
+        )
     assert database.values("SELECT count(*) FROM u") == [(0,)]
     impatient(database.writer, Mode.RUN, LONG, budget_seconds=0.0001)
     database.writer.replace_database(open_immutable_database(tmp_path / "other"))
@@ -485,7 +490,7 @@ def test_what_writes_is_never_put_aside(database: Database) -> None:
         impatient(database.writer, Mode.BATCH, "INSERT INTO u VALUES (1)", LONG),
         impatient(database.writer, Mode.SCRIPT, f"INSERT INTO u VALUES (2); {LONG}"),
     ):
-        assert (found.over_budget_sql, found.wrote, found.error) == ("", True, None)
+        assert (found.sql_over_time_budget, found.wrote, found.error) == ("", True, None)
     assert database.values("SELECT a FROM u") == [(1_000_000,), (1,), (2,)]
 
 
@@ -542,7 +547,7 @@ def test_inline_read_with_few_slow_steps_leaves_the_loop(
     with monkeypatch.context() as patch:
         patch.setattr(trace, "boottime", lambda: next(clock) / 100)
         read = query(Mode.RUN, Statement("SELECT a FROM u WHERE a > 500"))
-        assert database.writer.execute(read, 60.0, budget_seconds=0.05).over_budget_sql
+        assert database.writer.execute(read, 60.0, budget_seconds=0.05).sql_over_time_budget
 
 
 def test_a_whole_file_after_a_shared_transaction_that_failed_is_handed_on(

@@ -110,7 +110,7 @@ def test_a_pragma_that_is_not_listed_is_refused_by_name(engine: Engine, sql: str
 def test_every_listed_pragma_passes(engine: Engine, name: str) -> None:
     argument = (
         "=off"
-        if ALLOWED_PRAGMAS[name] is PragmaUse.QUERY_SETTING
+        if ALLOWED_PRAGMAS[name] is PragmaUse.PER_QUERY_SETTING
         else "(t)"
         if "info" in name or "list(" in name
         else ""

@@ -6,14 +6,16 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raylite.actors.sqlite.d1_rules import LIMITS
+from raylite.actors.sqlite.d1_rules import D1_SQLITE_LIMITS
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.query import Dialect, Mode, Query, Statement, StatementMeta, Value
 
-WIDE = f"CREATE TABLE wide ({', '.join(f'c{n}' for n in range(LIMITS[apsw.SQLITE_LIMIT_COLUMN] + 1))})"
-DEPTH = LIMITS[apsw.SQLITE_LIMIT_EXPR_DEPTH]
+WIDE = (
+    f"CREATE TABLE wide ({', '.join(f'c{n}' for n in range(D1_SQLITE_LIMITS[apsw.SQLITE_LIMIT_COLUMN] + 1))})"
+)
+DEPTH = D1_SQLITE_LIMITS[apsw.SQLITE_LIMIT_EXPR_DEPTH]
 DEEP = f"SELECT {'abs(' * DEPTH}1{')' * DEPTH} AS n"
 
 
@@ -53,8 +55,9 @@ def metas(execution: ExecutionResult) -> list[StatementMeta]:
     "sql",
     [
         "SELECT sqlite_version()", "PRAGMA user_version", "PRAGMA page_count", "PRAGMA foreign_keys = 2", DEEP,
-        "SELECT 'a' LIKE '" + "a" * (LIMITS[apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH] + 1) + "'", "PRAGMA table_info",
-        " UNION ALL ".join("SELECT 1" for _ in range(LIMITS[apsw.SQLITE_LIMIT_COMPOUND_SELECT] + 1)),
+        "SELECT 'a' LIKE '" + "a" * (D1_SQLITE_LIMITS[apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH] + 1) + "'",
+        "PRAGMA table_info",
+        " UNION ALL ".join("SELECT 1" for _ in range(D1_SQLITE_LIMITS[apsw.SQLITE_LIMIT_COMPOUND_SELECT] + 1)),
     ],
 )  # fmt: skip
 def test_d1s_rules_hold_for_its_queries_and_for_no_other(writer: Engine, reader: Engine, sql: str) -> None:

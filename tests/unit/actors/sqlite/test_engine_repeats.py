@@ -198,7 +198,7 @@ def test_a_read_that_is_known_gives_way_when_it_takes_long(tmp_path: Path) -> No
     read = query(("SELECT count(*) FROM t", ()))
     assert database.ask(read).error is None
     assert (
-        database.writer.execute(read, SECONDS, budget_seconds=-1.0).over_budget_sql
+        database.writer.execute(read, SECONDS, budget_seconds=-1.0).sql_over_time_budget
         == "SELECT count(*) FROM t"
     )
     database.close()

@@ -30,7 +30,7 @@ def run(engine, sql, *params, times=2):
     query = Query("", Mode.RUN, (Statement(sql, params),), "", 5.0)
     for _ in range(times):
         assert engine.execute(query, 5.0).error is None
-        engine.record_query_plan(query)
+        engine.record_successful_query(query)
     return query
 
 
@@ -78,7 +78,7 @@ def test_rolled_back_index_ends_the_verdict(engine):
             "", Mode.RUN, (Statement(text, (1,) if step else ()),), "", 5.0, transaction=b"t", step=step
         )
         assert engine.execute(query, 5.0).error is None
-        engine.record_query_plan(query)
+        engine.record_successful_query(query)
     assert engine.is_point_query(query)
     engine.roll_back()
     assert not engine.is_point_query(query)

@@ -48,7 +48,7 @@ def test_a_copy_on_any_node_starts_the_same_system(tmp_path: Path) -> None:
     record = first.ensure_system_record()
     node.store_metadata(record, MEMBERS, 7)
     assert head.ensure_system_record([node.read_contents()]) == record
-    assert head.registry_members() == MEMBERS
+    assert head.read_first_registry_members() == MEMBERS
     assert head.read_contents().next_follower_number == 7
 
 
@@ -59,7 +59,7 @@ def test_members_are_written_once_and_others_are_refused(tmp_path: Path) -> None
     directory.store_metadata(record, MEMBERS, 5)
     with pytest.raises(Corrupt, match="first start was interrupted"):
         directory.store_metadata(record, Members(MEMBERS.current[:3]), 5)
-    assert directory.registry_members() == MEMBERS
+    assert directory.read_first_registry_members() == MEMBERS
 
 
 def test_cold_storage_in_the_directory_goes_where_that_goes(tmp_path: Path) -> None:

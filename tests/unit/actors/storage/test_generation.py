@@ -108,7 +108,7 @@ def test_a_first_generation_is_the_empty_image_at_the_origin(directory: Database
     assert generation.database_path.read_bytes() == EMPTY_DATABASE
     assert generation.applied_position == initial_bookmark(DATABASE)
     assert generation.replay_target_position is None
-    assert generation.reset_reason == ""
+    assert generation.previous_file_discard_reason == ""
 
 
 def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
@@ -119,7 +119,7 @@ def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
     for suffix in ("-wal", "-shm"):
         first.database_path.with_name(f"database{suffix}").write_bytes(b"left over")
     second = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
-    assert second.reset_reason == ""
+    assert second.previous_file_discard_reason == ""
     assert second.applied_position == primary.tail
     assert second.folder_path != first.folder_path
     assert not first.folder_path.exists()
@@ -246,7 +246,9 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
     directory: DatabaseDirectory, primary: Primary
 ) -> None:
     generation = replayed(directory, primary)
-    directory.write_file_metadata(msgspec.structs.replace(generation.file_metadata, goal=primary.tail))
+    directory.write_file_metadata(
+        msgspec.structs.replace(generation.file_metadata, replay_target_position=primary.tail)
+    )
     with generation.database_path.open("r+b") as file:
         os.pwrite(file.fileno(), b"\xff" * 4, 28)
     _, hard = limit = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -255,7 +257,7 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
         again = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
-    assert "page 1 gives an invalid database size" in again.reset_reason
+    assert "page 1 gives an invalid database size" in again.previous_file_discard_reason
     assert (again.applied_position, again.replay_target_position, again.database_path.read_bytes()) == (
         initial_bookmark(DATABASE),
         None,
@@ -315,7 +317,7 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
     replayed(directory, primary)
     change(directory, directory.read_file_metadata(), what)
     generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
-    assert generation.reset_reason
+    assert generation.previous_file_discard_reason
     assert generation.database_path.read_bytes() == EMPTY_DATABASE
     assert (generation.applied_position, generation.replay_target_position) == (
         initial_bookmark(DATABASE),
@@ -327,7 +329,7 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
 def test_the_file_of_another_database_is_thrown_away(directory: DatabaseDirectory, primary: Primary) -> None:
     replayed(directory, primary)
     generation = DatabaseFileGeneration.create_from_previous(directory, "other")
-    assert generation.reset_reason
+    assert generation.previous_file_discard_reason
     assert generation.applied_position == initial_bookmark("other")
 
 
@@ -359,7 +361,7 @@ def test_a_record_of_any_bytes_leads_to_an_empty_file(
     replayed(directory, primary)
     (directory.path / "record").write_bytes(record)
     generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
-    assert generation.reset_reason
+    assert generation.previous_file_discard_reason
     assert generation.applied_position == initial_bookmark(DATABASE)
 
 
@@ -403,7 +405,9 @@ def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> 
 def test_shorter_record_and_keys_replace_longer_ones(tmp_path: Path) -> None:
     directory = DatabaseDirectory.create_and_lock(tmp_path, 0)
     short = DatabaseFileMetadata(DATABASE, directory.boot_id, initial_bookmark(DATABASE))
-    directory.write_file_metadata(msgspec.structs.replace(short, goal=short.applied_position))
+    directory.write_file_metadata(
+        msgspec.structs.replace(short, replay_target_position=short.applied_position)
+    )
     (tmp_path / "keys").write_bytes(bytes(10_000))
     directory.write_file_metadata(short)
     directory.write_idempotency_keys(short.applied_position, IdempotencyKeys(0))

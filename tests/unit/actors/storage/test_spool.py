@@ -13,7 +13,7 @@ from raylite.policies.errors import Interrupted, StorageFull, Unreachable
 
 def test_what_an_earlier_process_left_is_removed(tmp_path: Path) -> None:
     folder = tmp_path / "transfers"
-    left = Spool(folder).create(1)
+    left = Spool(folder).create_file(1)
     left.write(b"left over", 0)
     assert left.path.parent == folder
     Spool(folder)
@@ -23,12 +23,12 @@ def test_what_an_earlier_process_left_is_removed(tmp_path: Path) -> None:
 def test_without_room_for_all_of_it_no_file_is_begun(tmp_path: Path) -> None:
     spool = Spool(tmp_path / "transfers")
     with pytest.raises(StorageFull, match="needs 1,152,921,504,606,846,976 bytes"):
-        spool.create(1 << 60)
+        spool.create_file(1 << 60)
     assert list(spool.folder.iterdir()) == []
 
 
 def test_parts_may_come_in_any_order_and_the_digest_covers_all(tmp_path: Path) -> None:
-    file = Spool(tmp_path / "transfers").create(6)
+    file = Spool(tmp_path / "transfers").create_file(6)
     file.write(b"def", 3)
     file.write(b"abc", 0)
     assert (file.read(2, 3), file.read(6, 3)) == (b"cde", b"")
@@ -39,7 +39,7 @@ def test_parts_may_come_in_any_order_and_the_digest_covers_all(tmp_path: Path) -
 
 
 def test_a_removed_file_is_an_error_of_the_tree_and_removing_again_is_none(tmp_path: Path) -> None:
-    file = Spool(tmp_path / "transfers").create(1)
+    file = Spool(tmp_path / "transfers").create_file(1)
     file.remove()
     file.remove()
     with pytest.raises(Unreachable):
@@ -54,7 +54,7 @@ def test_a_digest_can_be_ended(tmp_path: Path) -> None:
     def stop() -> None:
         raise Interrupted("the test")
 
-    file = Spool(tmp_path / "transfers").create(1)
+    file = Spool(tmp_path / "transfers").create_file(1)
     file.write(b"x", 0)
     with pytest.raises(Interrupted):
         file.digest(stop)

@@ -273,7 +273,7 @@ def test_a_flood_of_requests_is_read_only_as_far_as_the_bound(
 
         def handler(connection: Connection, _message: Payload) -> asyncio.Future[Payload | None]:
             nonlocal most
-            most = max(most, connection.unanswered_request_count)
+            most = max(most, connection.unanswered_incoming_count)
             waiting.append(asyncio.get_running_loop().create_future())
             return waiting[-1]
 
@@ -304,12 +304,12 @@ def test_replies_are_held_back_from_a_peer_that_does_not_read(run: Run) -> None:
         for number in range(64):
             raw.send(REQUEST, number, InspectLog("db"))
         other = await connect(DIALLER, server.endpoint, no_handler)
-        await until(lambda: connection.unanswered_request_count > 0)
+        await until(lambda: connection.unanswered_incoming_count > 0)
         assert await other.call(InspectLog("db")) == LARGE
         assert connection._send_buffer.unsent_bytes <= limits.WRITE_BUFFER_BYTES + (3 << 20)
         for number in range(64):
             assert (await raw.frame()).request_number == number
-        assert connection.unanswered_request_count == 0
+        assert connection.unanswered_incoming_count == 0
         await other.stop()
         await raw.close()
         await server.stop()
@@ -372,7 +372,7 @@ def test_stopping_does_not_wait_for_a_peer_that_does_not_read(
         raw = await Raw.member(server)
         for number in range(32):
             raw.send(REQUEST, number, InspectLog("db"))
-        await until(lambda: any(connection.unanswered_request_count for connection in server.connections))
+        await until(lambda: any(connection.unanswered_incoming_count for connection in server.connections))
         await server.stop()
         assert await raw.was_dropped()
         await raw.close()

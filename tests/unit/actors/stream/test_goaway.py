@@ -26,7 +26,7 @@ def test_only_a_request_that_was_handled_has_an_unknown_outcome(run, distance):
         async with pair(lambda *_: asyncio.Future(), distance=distance) as (connection, server):
             other, results = await accepted(server), []
             connection.send_with_callback(append(1), results.append)
-            await until(lambda: other.unanswered_request_count == 1)
+            await until(lambda: other.unanswered_incoming_count == 1)
             connection.send_with_callback(append(2), results.append)
             connection._send_buffer.flush_without_delay()
             other.begin_shutdown()

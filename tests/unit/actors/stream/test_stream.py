@@ -337,7 +337,7 @@ def test_an_end_tells_what_left_from_what_did_not(run: Run) -> None:
             other = await accepted(server)
             results: list[object] = []
             connection.send_with_callback(append(1), results.append)
-            await until(lambda: other.unanswered_request_count == 1)
+            await until(lambda: other.unanswered_incoming_count == 1)
             connection.send_with_callback(append(2), results.append)
             connection.abort("enough")
             connection.send_with_callback(append(3), results.append)
@@ -377,7 +377,7 @@ def test_a_peer_that_goes_away_fails_what_waits(run: Run) -> None:
             pinged = [asyncio.ensure_future(connection.close_reason_future) for _ in range(2)]
             pinged[0].cancel()
             other = await accepted(server)
-            await until(lambda: other.unanswered_request_count == 3)
+            await until(lambda: other.unanswered_incoming_count == 3)
             reasons: list[str] = []
             connection.on_closed(reasons.append)
             await server.stop()
@@ -557,7 +557,7 @@ def test_more_requests_than_the_bound_are_refused_without_a_byte(
             await until(lambda: len(results) == 2)
             assert [type(result) for result in results] == [Overloaded, Overloaded]
             other = await accepted(server)
-            await until(lambda: other.unanswered_request_count == 5)
+            await until(lambda: other.unanswered_incoming_count == 5)
             with pytest.raises(Overloaded):
                 await connection.ping()
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raylite.actors.core.entry_writer import EntryWriter, NewChunk
+from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection
@@ -38,16 +38,16 @@ class Copy:
     def __init__(self, path: Path) -> None:
         self.directory = DatabaseDirectory.create_and_lock(path, 0)
         self.generation = DatabaseFileGeneration.create_from_previous(self.directory, DATABASE)
-        self.made: list[NewChunk] = []
-        self.writer = EntryWriter(1, initial_bookmark(DATABASE), 0, lambda: 1)
+        self.made: list[NewlyWrittenChunk] = []
+        self.writer = LogEntryWriter(1, initial_bookmark(DATABASE), 0, lambda: 1)
         self.file = PrimaryFile(self.generation, self.writer, self._take, extensions=WRITER_EXTENSIONS)
 
-    def _take(self, made: Sequence[NewChunk]) -> None:
+    def _take(self, made: Sequence[NewlyWrittenChunk]) -> None:
         self.made += made
 
     def write(self, sql: str = "INSERT INTO t VALUES (randomblob(9000))") -> Bookmark:
-        ran = self.file.run(asked(sql), 5.0)
-        assert ran.execution.error is None
+        ran = self.file.run_query(asked(sql), 5.0)
+        assert ran.execution_result.error is None
         return ran.position
 
     def close(self) -> None:
@@ -62,7 +62,7 @@ class Copy:
     def record(self) -> tuple[Bookmark, Bookmark | None]:
         found = self.directory.read_file_metadata()
         assert found is not None
-        return found.applied_position, found.goal
+        return found.applied_position, found.replay_target_position
 
     def reader(self) -> Connection:
         """Another connection that holds a snapshot."""
@@ -109,10 +109,10 @@ def test_once_all_is_committed_the_file_alone_holds_it_and_the_record_says_so(
 
 def test_the_wal_begins_anew_after_a_checkpoint(copy: Copy) -> None:
     for _ in range(3):
-        grown = [copy.file.run(_insert(), 5.0) and copy.file.wal_bytes for _ in range(5)]
+        grown = [copy.file.run_query(_insert(), 5.0) and copy.file.wal_bytes for _ in range(5)]
         assert grown == sorted(grown)
         assert copy.file.checkpoint(copy.writer.last_chunk_position) == 0
-        copy.file.run(_insert(), 5.0)
+        copy.file.run_query(_insert(), 5.0)
         assert copy.file.wal_bytes <= grown[0]
 
 
@@ -149,17 +149,17 @@ def test_a_refusal_keeps_writes_from_running_and_lets_reads_run(copy: Copy) -> N
     copy.write()
     before = copy.writer.last_chunk_position
     refusal = StorageFull("followers", "no room")
-    assert copy.file.run(_insert(), 5.0, refusal).execution.error is refusal
+    assert copy.file.run_query(_insert(), 5.0, refusal).execution_result.error is refusal
     batch = Query(DATABASE, Mode.BATCH, (Statement("SELECT 1"), *_insert().statements), "", 5.0)
-    assert copy.file.run(batch, 5.0, refusal).execution.error is refusal
+    assert copy.file.run_query(batch, 5.0, refusal).execution_result.error is refusal
     script = Query(
         DATABASE, Mode.SCRIPT, (Statement("SELECT 1; INSERT INTO t VALUES (1); SELECT 2"),), "", 5.0
     )
-    assert copy.file.run(script, 5.0, refusal).execution.error is refusal
+    assert copy.file.run_query(script, 5.0, refusal).execution_result.error is refusal
     assert copy.writer.last_chunk_position == before
     read = Query(DATABASE, Mode.RUN, (Statement("SELECT count(*) FROM t"),), "", 5.0)
-    assert copy.file.run(read, 5.0, refusal).execution.results[0].rows == [(1,)]
-    assert copy.file.run(_insert(), 5.0).execution.error is None
+    assert copy.file.run_query(read, 5.0, refusal).execution_result.results[0].rows == [(1,)]
+    assert copy.file.run_query(_insert(), 5.0).execution_result.error is None
 
 
 def test_what_a_successor_finds_after_a_checkpoint_is_the_committed_file(copy: Copy) -> None:
@@ -170,7 +170,11 @@ def test_what_a_successor_finds_after_a_checkpoint_is_the_committed_file(copy: C
     copy.directory.unlock()
     again = DatabaseDirectory.create_and_lock(copy.directory.path, 0)
     generation = DatabaseFileGeneration.create_from_previous(again, DATABASE)
-    assert (generation.applied_position, generation.replay_target_position, generation.reset_reason) == (
+    assert (
+        generation.applied_position,
+        generation.replay_target_position,
+        generation.previous_file_discard_reason,
+    ) == (
         last,
         None,
         "",
@@ -212,7 +216,10 @@ def test_what_other_connections_read_is_covered_by_an_entry(copy: Copy) -> None:
     def read() -> None:
         while not ended.is_set():
             rows = reader.execute(asked("SELECT max(a) FROM t"), 5.0).results[0].rows
-            row, position = int(str(rows[0][0] or 0)), copy.file.wait_for_read_position(boottime() + 5.0)
+            row, position = (
+                int(str(rows[0][0] or 0)),
+                copy.file.wait_for_position_seen_by_reads(boottime() + 5.0),
+            )
             found.append(
                 row
                 if row <= position.sequence and position in whole | {copy.writer.last_entry_position}

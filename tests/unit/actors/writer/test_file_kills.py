@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from raylite.actors.core.chunk import decode_pages
-from raylite.actors.core.entry_writer import EntryWriter, NewChunk
+from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.files.load import open_immutable_database
@@ -106,7 +106,7 @@ class Life:
         generation = DatabaseFileGeneration.create_from_previous(self._directory, DATABASE)
         self._directory.cut = self.cut
         self._open: list[bytes] = []
-        self._writer = EntryWriter(1, initial_bookmark(DATABASE), 0, lambda: 1)
+        self._writer = LogEntryWriter(1, initial_bookmark(DATABASE), 0, lambda: 1)
         self.file = PrimaryFile(generation, self._writer, self._take, extensions=WRITER_EXTENSIONS)
 
     @property
@@ -116,7 +116,7 @@ class Life:
     def write(self, sql: str = "INSERT INTO t VALUES (randomblob(9000))") -> None:
         key = (self.tail.sequence + 1).to_bytes(IDEMPOTENCY_KEY_BYTES)
         query = Query(DATABASE, Mode.RUN, (Statement(sql),), "", 5.0, key=key)
-        assert self.file.run(query, 5.0).execution.error is None
+        assert self.file.run_query(query, 5.0).execution_result.error is None
 
     def confirm(self) -> None:
         self.committed = self.tail
@@ -144,7 +144,7 @@ class Life:
         self.left.append(Left(path, self.committed, what))
         return path
 
-    def _take(self, made: Sequence[NewChunk]) -> None:
+    def _take(self, made: Sequence[NewlyWrittenChunk]) -> None:
         for one in made:
             source = one.data_source
             self._open.append(source if isinstance(source, bytes) else source.read_and_encode())
@@ -221,7 +221,7 @@ def restore(life: Life, path: Path) -> None:
     life.confirm()
     path.write_bytes(life.entries[3].image)
     before, ran = life.file.replace_content(open_immutable_database(path))
-    assert ran.wrote_entry
+    assert ran.created_log_entry
     assert before == life.committed
     assert life.file.checkpoint(life.committed) > 0
     life.confirm()
@@ -240,9 +240,9 @@ def recovered(left: Left, entries: Sequence[Entry]) -> DatabaseFileGeneration:
         max(generation.applied_position, generation.replay_target_position or generation.applied_position)
         <= left.committed
     ), left.before
-    if generation.reset_reason:
+    if generation.previous_file_discard_reason:
         assert left.before.startswith("half of database at"), left.before
-        assert "not a positive multiple of the page size" in generation.reset_reason, (
+        assert "not a positive multiple of the page size" in generation.previous_file_discard_reason, (
             "a file that ends inside a page is made anew from the log"
         )
     elif generation.replay_target_position is None:
@@ -268,13 +268,13 @@ def check(left: Left, entries: Sequence[Entry]) -> None:
         known = generation.idempotency_keys.find_outcome(sequence.to_bytes(IDEMPOTENCY_KEY_BYTES)) is not None
         written = any(key_of(one) for one in entry.encoded) and sequence <= left.committed.sequence
         assert known <= written, "what is not in the log is not remembered"
-        assert known or not written or generation.idempotency_keys.may_have_evicted_since(sequence - 1), (
-            left.before
-        )
+        assert (
+            known or not written or generation.idempotency_keys.may_have_evicted_keys_since(sequence - 1)
+        ), left.before
 
 
 def key_of(encoded: bytes) -> bytes:
-    return decode_pages(encoded)[0].extra_data
+    return decode_pages(encoded)[0].members_or_write_outcomes
 
 
 @pytest.mark.parametrize("what", ["checkpoints", "restore"])

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from raylite.actors.core.chunk import EntryKind, decode_header, encoded_write_outcomes
-from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
+from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk, WalChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -44,12 +44,12 @@ class Primary:
         if generation.applied_position != self.tail:
             with DatabaseFileReplay(generation, self.tail) as replay:
                 for one in self.encoded:
-                    if decode_header(one)[0].sequence > generation.applied_position.sequence:
+                    if decode_header(one)[0].entry_sequence > generation.applied_position.sequence:
                         replay.apply_chunk(one)
-        self.writer = EntryWriter(self.tail.epoch + 1, self.tail, 0, lambda: 1)
+        self.writer = LogEntryWriter(self.tail.epoch + 1, self.tail, 0, lambda: 1)
         self.file = PrimaryFile(generation, self.writer, self._take, extensions=WRITER_EXTENSIONS)
 
-    def _take(self, made: Sequence[NewChunk]) -> None:
+    def _take(self, made: Sequence[NewlyWrittenChunk]) -> None:
         for one in made:
             self.encoded.append(
                 one.data_source.read_and_encode()
@@ -74,11 +74,11 @@ class Primary:
     def run(
         self, *sql: str, key: bytes = KEY, repeated: bool = False, since: Bookmark | None = None
     ) -> JobResult:
-        return self.file.run(self.query(*sql, key=key, repeated=repeated, since=since), 5.0)
+        return self.file.run_query(self.query(*sql, key=key, repeated=repeated, since=since), 5.0)
 
     def count(self) -> Value:
         ran = self.run("SELECT count(*) FROM t", key=b"")
-        return ran.execution.results[0].rows[0][0]
+        return ran.execution_result.results[0].rows[0][0]
 
 
 @pytest.fixture
@@ -93,9 +93,9 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
 def test_a_write_that_comes_again_has_its_first_outcome(primary: Primary, sql: tuple[str, ...]) -> None:
     first = primary.run(*sql)
     again = primary.run(*sql, repeated=True)
-    assert again.execution == first.execution
-    assert first.execution.results[0].rows == [(14,)]
-    assert (again.position, again.wrote_entry) == (first.position, True)
+    assert again.execution_result == first.execution_result
+    assert first.execution_result.results[0].rows == [(14,)]
+    assert (again.position, again.created_log_entry) == (first.position, True)
     assert primary.count() == 1
 
 
@@ -112,7 +112,7 @@ def test_another_process_knows_it_from_the_log_and_from_the_record(primary: Prim
             primary.file.checkpoint(primary.tail)
         primary.kill()
         primary.start()
-        assert primary.run(INSERT, repeated=True).execution == first.execution
+        assert primary.run(INSERT, repeated=True).execution_result == first.execution_result
     primary.run("DELETE FROM t", key=OTHER)
     assert primary.count() == 0
 
@@ -124,9 +124,9 @@ def test_a_file_without_its_keys_knows_what_it_does_not_know(primary: Primary) -
     primary.kill()
     (primary.path / "keys").unlink()
     primary.start()
-    assert isinstance(primary.run(INSERT, repeated=True, since=seen).execution.error, KeyForgotten)
+    assert isinstance(primary.run(INSERT, repeated=True, since=seen).execution_result.error, KeyForgotten)
     ran = primary.run("DELETE FROM t", key=OTHER, repeated=True, since=primary.tail)
-    assert ran.execution.error is None
+    assert ran.execution_result.error is None
 
 
 def test_keys_of_another_place_do_not_count(primary: Primary) -> None:
@@ -139,7 +139,7 @@ def test_keys_of_another_place_do_not_count(primary: Primary) -> None:
     (primary.path / "keys").write_bytes(older)
     primary.start()
     ran = primary.run("INSERT INTO t VALUES (8)", key=OTHER, repeated=True)
-    assert isinstance(ran.execution.error, KeyForgotten)
+    assert isinstance(ran.execution_result.error, KeyForgotten)
 
 
 @pytest.mark.parametrize("repeated", [True, False], ids=["second", "first"])
@@ -147,14 +147,16 @@ def test_an_attempt_runs_only_if_nothing_behind_what_was_seen_is_forgotten(
     repeated: bool, primary: Primary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = primary.tail
-    monkeypatch.setattr(primary.file, "_keys", IdempotencyKeys(seen.sequence, max_keys=2))
-    assert primary.run(INSERT, repeated=True, since=seen).execution.error is None
+    monkeypatch.setattr(primary.file, "_idempotency_keys", IdempotencyKeys(seen.sequence, max_keys=2))
+    assert primary.run(INSERT, repeated=True, since=seen).execution_result.error is None
     for n in range(3):
         primary.run(f"INSERT INTO t VALUES ({n})", key=n.to_bytes(IDEMPOTENCY_KEY_BYTES), since=primary.tail)
     ran = primary.run(INSERT, repeated=repeated, since=seen)
-    assert isinstance(ran.execution.error, KeyForgotten)
-    assert not ran.wrote_entry
-    assert primary.run("INSERT INTO t VALUES (9)", key=OTHER, since=ran.position).execution.error is None
+    assert isinstance(ran.execution_result.error, KeyForgotten)
+    assert not ran.created_log_entry
+    assert (
+        primary.run("INSERT INTO t VALUES (9)", key=OTHER, since=ran.position).execution_result.error is None
+    )
     assert primary.count() == 5
 
 
@@ -167,7 +169,7 @@ def test_what_is_no_place_of_this_log_counts_as_nothing_seen(primary: Primary, s
     (primary.path / "keys").unlink()
     primary.start()
     query = Query(DATABASE, Mode.RUN, (Statement(INSERT),), "", 5.0, key=KEY, repeated=True, since=since)
-    assert isinstance(primary.file.run(query, 5.0).execution.error, KeyForgotten)
+    assert isinstance(primary.file.run_query(query, 5.0).execution_result.error, KeyForgotten)
 
 
 @pytest.mark.parametrize(
@@ -175,30 +177,30 @@ def test_what_is_no_place_of_this_log_counts_as_nothing_seen(primary: Primary, s
 )
 def test_a_second_attempt_that_changes_nothing_or_fails_is_in_the_log(primary: Primary, sql: str) -> None:
     first = primary.run(sql, repeated=True)
-    assert first.wrote_entry
+    assert first.created_log_entry
     assert decode_header(primary.encoded[-1])[0].kind is EntryKind.EMPTY
     primary.run("INSERT INTO t VALUES (1)", key=OTHER)
     primary.kill()
     primary.start()
     late = primary.run(sql)
-    assert str(late.execution.error) == str(first.execution.error)
-    assert late.execution.results == first.execution.results
+    assert str(late.execution_result.error) == str(first.execution_result.error)
+    assert late.execution_result.results == first.execution_result.results
     assert primary.count() == 1
 
 
 def test_a_read_or_a_first_attempt_that_changes_nothing_makes_no_entry(primary: Primary) -> None:
     before = primary.tail
-    assert not primary.run("SELECT 1", repeated=True).wrote_entry
-    assert not primary.run("DELETE FROM t WHERE a = 0").wrote_entry
-    assert not primary.run("INSERT INTO u VALUES (1)", key=OTHER).wrote_entry
+    assert not primary.run("SELECT 1", repeated=True).created_log_entry
+    assert not primary.run("DELETE FROM t WHERE a = 0").created_log_entry
+    assert not primary.run("INSERT INTO u VALUES (1)", key=OTHER).created_log_entry
     assert primary.tail == before
 
 
 def test_a_refused_write_is_not_remembered(primary: Primary) -> None:
     query = Query(DATABASE, Mode.RUN, (Statement(INSERT),), "", 5.0, key=KEY, repeated=True)
-    ran = primary.file.run(query, 5.0, StorageFull("/data", "no space left"))
-    assert (type(ran.execution.error), ran.wrote_entry) == (StorageFull, False)
-    assert primary.run(INSERT, repeated=True).execution.error is None
+    ran = primary.file.run_query(query, 5.0, StorageFull("/data", "no space left"))
+    assert (type(ran.execution_result.error), ran.created_log_entry) == (StorageFull, False)
+    assert primary.run(INSERT, repeated=True).execution_result.error is None
     assert primary.count() == 1
 
 
@@ -206,17 +208,17 @@ def test_what_stays_of_a_statement_that_failed_is_remembered_with_its_error(prim
     sql = "INSERT OR FAIL INTO t VALUES (1), (2), (1)"
     first = primary.run(sql)
     again = primary.run(sql, repeated=True)
-    assert str(again.execution.error) == str(first.execution.error)
-    assert first.execution.error is not None
-    assert first.execution.error.may_have_applied
+    assert str(again.execution_result.error) == str(first.execution_result.error)
+    assert first.execution_result.error is not None
+    assert first.execution_result.error.may_have_applied
     assert primary.count() == 2
 
 
 def test_large_rows_are_not_kept_but_that_it_took_effect_is(primary: Primary) -> None:
     sql = f"INSERT INTO t VALUES (zeroblob({limits.OUTCOME_BYTES})) RETURNING a"
-    assert primary.run(sql).execution.error is None
+    assert primary.run(sql).execution_result.error is None
     again = primary.run(sql, repeated=True)
-    assert isinstance(again.execution.error, OutcomeNotKept)
+    assert isinstance(again.execution_result.error, OutcomeNotKept)
     assert primary.count() == 1
     assert len(encoded_write_outcomes(decode_header(primary.encoded[-1])[0])) < 200
 
@@ -230,11 +232,11 @@ def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary
     ran = primary.file.commit_group([*queries, primary.query("SELECT 1", key=OTHER)], 5.0)
     assert len(primary.encoded) == before + 1
     assert {one.position for one in ran} == {primary.tail}
-    assert [one.wrote_entry for one in ran] == [True] * 9 + [False]
+    assert [one.created_log_entry for one in ran] == [True] * 9 + [False]
     for _ in range(2):
         for query, first in zip(queries, ran, strict=False):
-            again = primary.file.run(msgspec.structs.replace(query, repeated=True), 5.0)
-            assert again.execution == first.execution
+            again = primary.file.run_query(msgspec.structs.replace(query, repeated=True), 5.0)
+            assert again.execution_result == first.execution_result
         primary.kill()
         primary.start()
     assert primary.count() == 9
@@ -244,7 +246,7 @@ def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary
     entries = len(primary.encoded)
     for query, first in zip(queries, ran, strict=False):
         _, again = primary.file.commit_group([primary.query("SELECT 1", key=OTHER), query], 5.0)
-        assert (again.execution, again.wrote_entry) == (first.execution, True)
+        assert (again.execution_result, again.created_log_entry) == (first.execution_result, True)
     assert (primary.count(), len(primary.encoded)) == (0, entries)
 
 
@@ -258,11 +260,11 @@ def test_a_write_that_may_have_been_forgotten_holds_up_none_that_come_with_it(pr
     now = primary.query("INSERT INTO t VALUES (8)", key=b"n" * IDEMPOTENCY_KEY_BYTES, since=primary.tail)
     entries = len(primary.encoded)
     told, ran = primary.file.commit_group([late, now], 5.0)
-    assert isinstance(told.execution.error, KeyForgotten)
-    assert (ran.execution.error, ran.wrote_entry) == (None, True)
+    assert isinstance(told.execution_result.error, KeyForgotten)
+    assert (ran.execution_result.error, ran.created_log_entry) == (None, True)
     assert (primary.count(), len(primary.encoded)) == (1, entries + 1)
     (told,) = primary.file.commit_group([late], 5.0)
-    assert isinstance(told.execution.error, KeyForgotten)
+    assert isinstance(told.execution_result.error, KeyForgotten)
 
 
 def test_a_large_transaction_is_one_write_with_one_key(primary: Primary) -> None:

@@ -8,9 +8,9 @@ import pytest
 
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
-from raylite.actors.core.entry_writer import EntryWriter, NewChunk
+from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.follower import FollowerLog, SendReply
-from raylite.actors.core.gate import HeldResponse, QueryGate
+from raylite.actors.core.gate import QueryGate, ResponseAwaitingCommit
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.log import StoredLog
@@ -37,7 +37,7 @@ class Reign:
     def __init__(self) -> None:
         self.now = 100.0
         self.leader = Leader("db", ADOPTED, self.now)
-        self.writer = EntryWriter(3, ORIGIN, 0, lambda: 1)
+        self.writer = LogEntryWriter(3, ORIGIN, 0, lambda: 1)
         self.sent: dict[str, SendAppend] = {}
         for peer in PEERS:
             self.take(self.leader.on_follower_connected(peer, self.now))
@@ -47,9 +47,9 @@ class Reign:
             self.answer(peer)
 
     def take(self, effects: Sequence[lead.Effect]) -> None:
-        self.sent |= {one.peer: one for one in effects if isinstance(one, SendAppend)}
+        self.sent |= {one.peer_id: one for one in effects if isinstance(one, SendAppend)}
 
-    def propose(self, made: NewChunk) -> None:
+    def propose(self, made: NewlyWrittenChunk) -> None:
         self.take(self.leader.propose([made], self.now))
 
     def write(self) -> None:
@@ -102,7 +102,7 @@ def test_a_follower_with_little_room_is_still_sent_what_is_under_way() -> None:
     reign.pass_time()
     reign.answer(PEERS[0], has_space=False)
     reign.write()
-    assert reign.sent[PEERS[0]].end_ordinal == reign.leader.chunk_window.end_ordinal
+    assert reign.sent[PEERS[0]].end_chunk_ordinal == reign.leader.chunk_window.end_ordinal
 
 
 def test_a_full_follower_gets_heartbeats_alone_until_it_has_room_and_then_all_that_it_missed() -> None:
@@ -115,14 +115,14 @@ def test_a_full_follower_gets_heartbeats_alone_until_it_has_room_and_then_all_th
     for _ in range(3):
         reign.pass_time()
         beat = reign.sent[PEERS[0]]
-        assert (beat.first_ordinal, beat.end_position) == (beat.end_ordinal, held)
+        assert (beat.first_chunk_ordinal, beat.end_position) == (beat.end_chunk_ordinal, held)
         reign.answer(PEERS[0], has_space=False)
     assert reign.leader.holds_lease(reign.now), "its heartbeats renew the lease as ever"
     reign.pass_time()
     reign.answer(PEERS[0])
     last = reign.sent[PEERS[0]]
     assert last.previous_position == held
-    assert last.end_ordinal == reign.leader.chunk_window.end_ordinal
+    assert last.end_chunk_ordinal == reign.leader.chunk_window.end_ordinal
 
 
 @pytest.mark.timeout(20)
@@ -207,7 +207,7 @@ def test_a_response_waits_as_long_as_its_followers_get_further_and_no_longer() -
     queries = QueryGate("shop", reign.leader, LogHistory(ORIGIN))
     pages = [(page, page) for page in range(1, 5 * (limits.MAX_LOG_CHUNK_BYTES // 4096))]
     chunks = list(reign.writer.create_write_entry(4096, len(pages), pages, lambda _: bytes(4096)))
-    waiting = HeldResponse("token", chunks[-1].position, True, reign.now + 60, reign.now)
+    waiting = ResponseAwaitingCommit("token", chunks[-1].position, True, reign.now + 60, reign.now)
     assert not queries.on_query_finished(waiting, reign.now)
     for made in chunks[:-1]:
         reign.propose(made)
@@ -230,7 +230,7 @@ def test_a_response_waits_no_longer_than_its_caller() -> None:
     reign.write()
     mark = reign.leader.chunk_window.position_before(reign.leader.chunk_window.end_ordinal)
     assert not queries.on_query_finished(
-        HeldResponse("token", mark, True, reign.now + 1, reign.now), reign.now
+        ResponseAwaitingCommit("token", mark, True, reign.now + 1, reign.now), reign.now
     )
     reign.pass_time(1.0)
     assert queries.tick(reign.now)

@@ -15,7 +15,7 @@ from raylite.policies.limits import FOLLOWER_NODES
 from raylite.policies.placement.followers import (
     choose_followers,
     choose_primary_region,
-    crowded,
+    followers_sharing_nodes,
     node_of,
     place_followers,
     region_of,
@@ -152,7 +152,7 @@ def test_no_other_choice_uses_more_nodes_or_as_many_with_more_zones_and_regions(
 def test_followers_leave_a_node_that_has_more_of_them_than_others_need() -> None:
     def moved(members: str, others: str) -> tuple[str, ...]:
         sites = _sites(*(members + " " + others).split())
-        return crowded("db", sites, [one.follower for one in sites[:5]], "enam", _PLAIN)
+        return followers_sharing_nodes("db", sites, [one.follower for one in sites[:5]], "enam", _PLAIN)
 
     first = " ".join(["enam/a/1"] * 5)
     assert moved(first, "") == ()
@@ -163,7 +163,9 @@ def test_followers_leave_a_node_that_has_more_of_them_than_others_need() -> None
     assert moved("enam/a/1 enam/a/1 enam/a/2 enam/b/1 weur/a/1", "enam/a/2 weur/a/1") == ()
     assert len(moved("enam/a/1 enam/a/1 enam/a/2 enam/b/1 weur/a/1", "enam/b/2")) == 1
     away = [*map("follower:{}".format, range(4)), "follower:99"]
-    assert crowded("db", _sites(*first.split(), "enam/a/2"), away, "enam", _PLAIN) == (), "it is missed first"
+    assert followers_sharing_nodes("db", _sites(*first.split(), "enam/a/2"), away, "enam", _PLAIN) == (), (
+        "it is missed first"
+    )
 
 
 @given(_SITES, st.data())
@@ -171,14 +173,14 @@ def test_once_they_have_moved_no_choice_of_the_same_followers_is_better_and_none
     sites: list[FollowerLocation], data: st.DataObject
 ) -> None:
     members = data.draw(st.permutations(sites))[:5]
-    moved = crowded("db", sites, [one.follower for one in members], "enam", _PLAIN)
+    moved = followers_sharing_nodes("db", sites, [one.follower for one in members], "enam", _PLAIN)
     for name in moved:
         stay = [one for one in members if one.follower != name]
         others = [one for one in sites if one not in members and one.follower not in moved]
         (chosen,) = choose_followers("db", others, "enam", _PLAIN, 1, stay)
         members = [*stay, next(one for one in sites if one.follower == chosen)]
     assert len(set(map(node_of, members))) == len(set(map(node_of, _chosen(sites))))
-    assert crowded("db", sites, [one.follower for one in members], "enam", _PLAIN) == ()
+    assert followers_sharing_nodes("db", sites, [one.follower for one in members], "enam", _PLAIN) == ()
 
 
 # What may be lost

@@ -7,15 +7,15 @@ from collections import Counter
 import pytest
 
 from raylite.policies.limits import FOLLOWER_NODES
-from raylite.policies.placement.followers import choose_followers, crowded, place_followers
+from raylite.policies.placement.followers import choose_followers, followers_sharing_nodes, place_followers
 from raylite.policies.placement.hosts import HostLoad, choose_node_for_host
 from raylite.policies.placement.node_report import describe_nodes
 from raylite.policies.placement.storage_nodes import (
     ALL_USEFUL_NODES,
-    ExtraNodeRequest,
+    ExtraFollowerNodeRequest,
     nodes_for_new_followers,
+    nodes_for_starting_actors,
     ranked_node_groups,
-    serving_nodes,
     updated_node_goal,
     usable_nodes,
 )
@@ -89,15 +89,15 @@ def test_five_nodes_are_spread_over_zones_and_every_region_gets_one():
 @pytest.mark.parametrize(
     ("newcomer", "growth", "is_taken"),
     [
-        (node("new"), ExtraNodeRequest(), False),
-        (node("new", NO_REGION), ExtraNodeRequest(), False),
-        (node("new", "weur"), ExtraNodeRequest(), True),
-        (node("new", "weur", autoscaled=True), ExtraNodeRequest(), False),
-        (node("new", "weur", autoscaled=True), ExtraNodeRequest(wanted_regions=("weur",)), True),
-        (node("new", "weur", spot=True), ExtraNodeRequest(wanted_regions=("weur",)), False),
+        (node("new"), ExtraFollowerNodeRequest(), False),
+        (node("new", NO_REGION), ExtraFollowerNodeRequest(), False),
+        (node("new", "weur"), ExtraFollowerNodeRequest(), True),
+        (node("new", "weur", autoscaled=True), ExtraFollowerNodeRequest(), False),
+        (node("new", "weur", autoscaled=True), ExtraFollowerNodeRequest(wanted_regions=("weur",)), True),
+        (node("new", "weur", spot=True), ExtraFollowerNodeRequest(wanted_regions=("weur",)), False),
         (node("new", autoscaled=True), ALL_USEFUL_NODES, True),
         (node("new", gpu=True), ALL_USEFUL_NODES, False),
-        (node("new", gpu=True, storage_label=True), ExtraNodeRequest(), True),
+        (node("new", gpu=True, storage_label=True), ExtraFollowerNodeRequest(), True),
     ],
 )
 def test_one_node_cluster_takes_a_later_node_only_for_a_reason(newcomer, growth, is_taken):
@@ -109,7 +109,7 @@ def test_failing_followers_cannot_take_the_whole_cluster():
     assert (
         len(
             nodes_for_new_followers(
-                nodes, ids(nodes[:5]), StorageNodeGoal(5), ExtraNodeRequest(wanted_node_count=20)
+                nodes, ids(nodes[:5]), StorageNodeGoal(5), ExtraFollowerNodeRequest(wanted_node_count=20)
             )
         )
         == 2
@@ -118,10 +118,10 @@ def test_failing_followers_cannot_take_the_whole_cluster():
 
 def test_actors_start_on_the_best_held_nodes_of_each_region():
     nodes = [HEAD, SPOT, EXCLUDED, DRAINING, node("far", "weur", spot=True), node("unheld")]
-    assert ids(serving_nodes(nodes, ids(nodes[:-1]))) == ["head", "far"]
-    assert ids(serving_nodes(nodes, {"draining"})) == ["unheld"]
-    assert ids(serving_nodes([DRAINING, EXCLUDED], {"draining"})) == ["draining"]
-    assert serving_nodes([HEAD], {"dead"}, labelled=True) == []
+    assert ids(nodes_for_starting_actors(nodes, ids(nodes[:-1]))) == ["head", "far"]
+    assert ids(nodes_for_starting_actors(nodes, {"draining"})) == ["unheld"]
+    assert ids(nodes_for_starting_actors([DRAINING, EXCLUDED], {"draining"})) == ["draining"]
+    assert nodes_for_starting_actors([HEAD], {"dead"}, labelled=True) == []
 
 
 def test_choices_prefer_the_region_then_another_node_then_a_worker():
@@ -152,7 +152,7 @@ def test_followers_on_spot_nodes_become_members_last():
     names = {site.follower for site in good}
     assert set(choose_followers("id", good + spot, "enam", Regions())) == names
     assert len(choose_followers("id", good[1:] + spot, "enam", Regions())) == 5
-    assert crowded("id", good + spot, names, "enam", Regions()) == ()
+    assert followers_sharing_nodes("id", good + spot, names, "enam", Regions()) == ()
 
 
 def report(nodes, storage, actors=None):

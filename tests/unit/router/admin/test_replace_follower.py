@@ -49,7 +49,7 @@ def calls(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> li
     monkeypatch.setattr(ray_calls.peers, "call", call)
     monkeypatch.setattr(
         nodes,
-        "load_registry_plan",
+        "load_registry_start_args",
         lambda: SimpleNamespace(sites=[FollowerLocation("follower:7", "gone", "enam")]),
     )
     return made
@@ -98,7 +98,7 @@ def test_rebalance_takes_nodes_and_waits_for_their_followers(monkeypatch):
     async def call(actor, method, *arguments, seconds):
         made.append((actor, method))
         answers = {
-            "expand_to_more_nodes": ["follower:5"],
+            "expand_followers_to_more_nodes": ["follower:5"],
             "find_colocated_followers": {"_registry": ("follower:0",)},
         }
         return answers.get(method, "follower:5")
@@ -106,7 +106,7 @@ def test_rebalance_takes_nodes_and_waits_for_their_followers(monkeypatch):
     monkeypatch.setattr(ray_calls.peers, "call", call)
     assert rebalance() == {"_registry": "follower:5"}
     assert made[:3] == [
-        ("registry", "expand_to_more_nodes"),
+        ("registry", "expand_followers_to_more_nodes"),
         ("follower:5", "endpoint"),
         ("registry", "find_colocated_followers"),
     ]

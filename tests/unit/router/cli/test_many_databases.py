@@ -165,7 +165,7 @@ def test_final_upload_is_bounded_and_skips_hibernating_databases(cluster):
 
 def test_hosts_are_flushed_without_the_registry(cluster, monkeypatch):
     cluster.down = "registry"
-    monkeypatch.setattr(final_upload, "FIRST_UPLOAD_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(final_upload, "PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS", 0.01)
     report = asyncio.run(
         final_upload.upload_awake_databases(cluster.call, "registry id", [], HOSTS, closing=True)
     )

@@ -448,7 +448,7 @@ def test_a_cancelled_write_that_never_ends_holds_its_session_up_to_its_deadline_
             async with asyncio.timeout(1):
                 await session.prepare(WRITE).run(timeout=4)
         await session.prepare(READ).all()
-        assert now() - began == 4 + limits.RESPONSE_GRACE_SECONDS
+        assert now() - began == 4 + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
 
     run(scenario())
 

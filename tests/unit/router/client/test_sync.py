@@ -308,7 +308,7 @@ def test_select_on_a_blocked_loop_mentions_no_possible_write(
     transaction, other = db.transaction(), db.transaction()
     transaction.prepare(WRITE).run()
     with monkeypatch.context() as patch:
-        patch.setattr(limits, "BLOCKING_CALL_GRACE_SECONDS", 0.01)
+        patch.setattr(limits, "SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS", 0.01)
         background.loop.call_soon_threadsafe(unblock.wait, SOON)
         with pytest.raises(Unreachable, match="Nothing was applied"):
             db.prepare(READ).all(timeout=0.01)

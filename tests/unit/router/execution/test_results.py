@@ -11,13 +11,15 @@ from rich.pretty import pretty_repr
 from tests.unit.router_world import rows
 
 from raylite.policies.query import Answer
-from raylite.router.execution.results import Result, results_of
+from raylite.router.execution.results import Result, results_from_response
 
 BIG = 2**53 + 1
 
 
 def result(columns, *found):
-    return results_of(Answer([rows(columns, *found)], "", "primary:shop", "weur", True, False), 1.0, 1)[0]
+    return results_from_response(
+        Answer([rows(columns, *found)], "", "primary:shop", "weur", True, False), 1.0, 1
+    )[0]
 
 
 def test_rows_keep_columns_that_share_a_name():

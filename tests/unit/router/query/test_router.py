@@ -197,7 +197,7 @@ def test_asking_again_ends_at_the_deadline_and_pauses_in_between() -> None:
 
 def test_nobody_is_asked_after_the_deadline() -> None:
     world = World()
-    world.on(PRIMARY, After(2.0 + limits.RESPONSE_GRACE_SECONDS / 2, GONE))
+    world.on(PRIMARY, After(2.0 + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS / 2, GONE))
     assert isinstance(fail(world, query(WRITE, seconds=2.0)), Unreachable)
     assert world.actors == [PRIMARY]
 
@@ -358,7 +358,10 @@ def test_a_primary_that_keeps_a_write_to_itself_is_given_up_after_the_deadline()
     assert type(error) is OutcomeUnknown
     assert f"{PRIMARY} did not respond within 3 s. Run `raylite status`" in str(error)
     assert world.cancelled == [PRIMARY]
-    assert seconds_of(world, query(WRITE, primary=True, seconds=3.0)) == 3.0 + limits.RESPONSE_GRACE_SECONDS
+    assert (
+        seconds_of(world, query(WRITE, primary=True, seconds=3.0))
+        == 3.0 + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
+    )
 
 
 def test_a_read_that_nobody_answers_did_nothing_and_hangs_no_third_copy() -> None:
@@ -450,7 +453,7 @@ def test_a_directory_that_hangs_is_given_up_at_the_deadline() -> None:
     world = World()
     world.route_delay = 1e6
     assert isinstance(fail(world, query(READ, seconds=2.0)), Unreachable)
-    assert seconds_of(world, query(READ, seconds=2.0)) == 2.0 + limits.RESPONSE_GRACE_SECONDS
+    assert seconds_of(world, query(READ, seconds=2.0)) == 2.0 + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
 
 
 @pytest.mark.parametrize(("attempt", "told"), [(NoReply("it", "closed"), OutcomeUnknown), (GONE, NotAllowed)])
@@ -534,7 +537,7 @@ def test_a_write_that_may_have_run_is_only_repeated_as_such_and_never_called_not
         began = now()
         asked = world.router().run_query(query(WRITE, primary=primary))
         [found] = await asyncio.gather(asked, return_exceptions=True)
-        assert now() - began <= 30.0 + limits.RESPONSE_GRACE_SECONDS
+        assert now() - began <= 30.0 + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
         return found
 
     given_steps = {actor: list(steps) for actor, steps in scripts.items()}
@@ -565,7 +568,7 @@ def test_every_query_ends_in_time_with_an_answer_or_an_error(
             world.on(actor, *steps)
         began = now()
         [found] = await asyncio.gather(router.run_query(query(READ, primary=primary)), return_exceptions=True)
-        assert now() - began <= 30.0 + limits.RESPONSE_GRACE_SECONDS
+        assert now() - began <= 30.0 + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
         return found
 
     found = run(scenario())

@@ -125,7 +125,7 @@ def test_stale_table_does_not_overwrite_a_route_from_the_registry() -> None:
         del world.catalogue["shop"]
         await world.publish(gone=("shop",))
         await asyncio.sleep(0.5)
-        assert world.runtime.routing_watcher.records["shop"].route is None
+        assert world.runtime.routing_watcher.route_records_by_name["shop"].route is None
 
     in_world(case)
 
@@ -179,7 +179,7 @@ def test_routes_are_bounded_and_a_route_in_use_stays(monkeypatch: pytest.MonkeyP
             await world.add(database(f"t{number}"))
             await world.query(f"t{number}")
             assert world.caller.cached_route("hot") is not None
-        assert len(world.runtime.routing_watcher.records) == 10
+        assert len(world.runtime.routing_watcher.route_records_by_name) == 10
         await asyncio.sleep(1)
         sent = world.routes_sent
         await world.publish(gone=("t0",))

@@ -46,7 +46,7 @@ from raylite.policies.features.table_load import (
 from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.features.vectors import CREATE_REQUESTS_TABLE_SQL
 from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
-from raylite.router.execution.results import TimedAnswer
+from raylite.router.execution.results import TimedResponse
 from raylite.router.features.feed.settings import read_feed_info
 from raylite.router.features.feed.snapshot import take_snapshot
 from raylite.router.features.feed.streams import AsyncChanges
@@ -65,7 +65,7 @@ def count_to(last):
 
 
 class Writer:
-    """An engine whose table t is in the feed. It is also the client's `Asker`."""
+    """An engine whose table t is in the feed. It is also the client's `QueryExecutor`."""
 
     database_id, config, router = "id", DEFAULT_CONFIG, SimpleNamespace(name="shop")
 
@@ -109,7 +109,7 @@ class Writer:
         execution = self.engine.execute(Query("id", mode, statements, "", SECONDS), SECONDS)
         if execution.error is not None:
             raise execution.error
-        return TimedAnswer(Answer(execution.results, "", "primary", "", primary=True, wrote=False), 1, 0.0)
+        return TimedResponse(Answer(execution.results, "", "primary", "", primary=True, wrote=False), 1, 0.0)
 
     def changes(self, after=None):
         async def read():
@@ -605,7 +605,7 @@ def test_feed_without_tables_runs_no_statement_of_its_own(db, monkeypatch):
     for method in ("execute", "execute_with_params"):
         monkeypatch.setattr(db.engine.internal_sql, method, None)
     monkeypatch.setattr(
-        db.engine.get_extension(ChangeRecorder), "_recorded_tables", None
+        db.engine.get_extension(ChangeRecorder), "_row_correctors_by_table", None
     )  # the hook would raise
     db.run("INSERT INTO t (id) VALUES (2)")
     db.script("ALTER TABLE t ADD b; DELETE FROM t")

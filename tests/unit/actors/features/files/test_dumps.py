@@ -192,7 +192,7 @@ def test_results_are_kept_for_the_first_statements_and_for_queries(loading, monk
     load = loading.file(
         "BEGIN; CREATE TABLE t (a);" + "INSERT INTO t VALUES (1);" * 5 + "COMMIT; SELECT sum(a) FROM t"
     )
-    load.keeps_results = True
+    load.collects_statement_results = True
     assert loading.apply(load) is None
     assert [(one.rows, one.meta.changes) for one in load.results] == [([], 0), ([], 0), ([], 1), ([(5,)], 0)]
 

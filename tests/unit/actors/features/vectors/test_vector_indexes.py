@@ -39,7 +39,7 @@ from raylite.policies.features.vectors import (
 )
 from raylite.policies.query import Dialect, Mode, Query, Statement
 from raylite.router.features.vectors.search import build_search_statement
-from raylite.router.features.vectors.training import train
+from raylite.router.features.vectors.training import train_vec1_model
 
 FIXTURE = Path(__file__).parents[4] / "releases" / "vector-index-0.2.0.db.gz"
 ROWS = 1200
@@ -48,7 +48,9 @@ VEC1 = "_raylite_vector_1"
 
 @cache
 def trained():
-    return train(VectorIndexRequest("docs", "e", "cosine", DIMENSIONS), vectors(ROWS), ROWS, lambda: None)
+    return train_vec1_model(
+        VectorIndexRequest("docs", "e", "cosine", DIMENSIONS), vectors(ROWS), ROWS, lambda: None
+    )
 
 
 class Database:
@@ -414,7 +416,7 @@ def test_triggers_of_the_index_stay_first(db, action, start):
 
 @pytest.mark.parametrize("options", [{}, {"mode": Mode.SCRIPT}, {"transaction": b"tx"}])
 def test_statement_is_undone_if_the_index_cannot_follow_it(db, monkeypatch, options):
-    monkeypatch.setattr(schema, "trigger_renewal_statements", lambda *_: ["SELECT no_such_column"])
+    monkeypatch.setattr(schema, "trigger_recreation_statements", lambda *_: ["SELECT no_such_column"])
     with pytest.raises(StatementError):
         db.rows(IGNORING.format("INSERT"), **options)
     assert db.rows("SELECT name FROM sqlite_schema WHERE name = 'audit'") == []

@@ -23,7 +23,9 @@ def up(tmp_path, monkeypatch):
     settings = Settings("id", str(tmp_path), b"", Regions(), cold=str(cold))
     sites = [FollowerLocation("follower:0", "a", "local"), FollowerLocation("follower:1", "b", "local")]
     monkeypatch.setenv("RAY_ADDRESS", "nowhere")
-    monkeypatch.setattr(nodes, "load_registry_plan", lambda: SimpleNamespace(settings=settings, sites=sites))
+    monkeypatch.setattr(
+        nodes, "load_registry_start_args", lambda: SimpleNamespace(settings=settings, sites=sites)
+    )
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "abc"])
     monkeypatch.setattr(cluster, "_start_cluster", lambda path, _, __, start: ("", start(path, (), None)))
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
@@ -47,7 +49,7 @@ def up(tmp_path, monkeypatch):
 
 
 def unshared(cold):
-    (cold / marker.FIRST_MARKER_NAME).unlink()
+    (cold / marker.FIRST_OWNER_MARKER_NAME).unlink()
 
 
 def test_access_from_every_node_passes(up):

@@ -15,7 +15,7 @@ from raylite.policies.errors import StatementError
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli import session
 from raylite.router.cli.printing.output import print_error, print_fields, print_names, print_note, table
-from raylite.router.cli.printing.progress import reserve_stdout
+from raylite.router.cli.printing.progress import reserve_stdout_for_results
 from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.insights import QueryInsight
@@ -81,7 +81,7 @@ def test_long_names_are_folded_and_nothing_is_cut_off(width: int) -> None:
 def test_what_ray_prints_meanwhile_is_not_among_what_a_command_prints(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         print("(raylet) a node is dead")
         print_fields({"answer": 42}, as_json=True)
     print_fields({"answer": 43}, as_json=True)
@@ -97,7 +97,7 @@ def test_what_ray_prints_meanwhile_is_not_among_what_a_command_prints(
 
 def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureFixture[str]) -> None:
     text = "[draft] :smile: see [/etc/hosts]"
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         table([{"[bold]title": text}], as_json=False)
         print_fields({"path": text}, as_json=False)
     print_error(StatementError(text))
@@ -108,14 +108,14 @@ def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureF
 
 
 def test_client_sql_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         print_running_queries([QueryInFlight(1, "primary:shop", "SELECT '\x1b[2J'", 1.0)], as_json=False)
     assert r"SELECT '\x1b[2J'" in capsys.readouterr().out
 
 
 def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]) -> None:
     text = "a\x1b[2J\r\x07\x9bz"
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         table([{text: text}], as_json=False)
         print_fields({"path": text}, as_json=False)
         print_names("applied", [text], as_json=False)
@@ -124,7 +124,7 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
         print_error(StatementError(text))
     printed = "".join(capsys.readouterr())
     assert printed.count(r"a\x1b[2J\r\x07\x9bz") == 8
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         print_fields({"path": text}, as_json=True)
     document = capsys.readouterr().out
     assert document.isascii()
@@ -133,7 +133,7 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
 
 def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
     text = " ".join(["word"] * 100)
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         print_running_queries([QueryInFlight(1, "primary:shop", text, 1.0)], as_json=False)
         print_query_insights([QueryInsight(runs=1, text=text, index=text)], as_json=False)
         print_names("applied", [text], as_json=False)
@@ -144,7 +144,7 @@ def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFi
 def test_replica_without_a_process_is_reported_as_starting(capsys: pytest.CaptureFixture[str]) -> None:
     missing = ("follower:1", "replica:shop:weur", "replica:shop:apac")
     starting = session._starting_replicas(missing, {"replica:shop:apac"})
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         print_system_status(SystemStatus((), missing, 0, starting=starting), as_json=False)
     assert capsys.readouterr().out.splitlines()[:3] == [
         "follower:1 does not respond",
@@ -171,17 +171,17 @@ def test_help_names_the_columns_as_the_table_does() -> None:
 def test_status_states_the_fault_tolerance(
     nodes: int, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         print_system_status(SystemStatus((), (), nodes), as_json=False)
     assert " ".join(capsys.readouterr().out.split()).endswith(expected)
 
 
 def test_labels_replace_keys_for_people_but_not_in_json(capsys: pytest.CaptureFixture[str]) -> None:
     facts: dict[str, object] = {"asleep": True, "served_by": "primary:shop"}
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         print_fields(facts, as_json=False)
     assert capsys.readouterr().out == "hibernating: yes\nserved by: primary:shop\n"
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         print_fields(facts, as_json=True)
     assert json.loads(capsys.readouterr().out) == facts
 
@@ -198,9 +198,9 @@ def test_labels_replace_keys_for_people_but_not_in_json(capsys: pytest.CaptureFi
 def test_empty_result_is_a_sentence_for_people_and_an_empty_list_in_json(
     print_nothing: Callable[..., None], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         print_nothing(as_json=False)
     assert capsys.readouterr().out == f"{expected}\n"
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         print_nothing(as_json=True)
     assert capsys.readouterr().out == "[]\n"

@@ -15,8 +15,12 @@ from raylite.policies.head import (
     head_status,
 )
 from raylite.policies.restarts import Restart, RestartCause, history_with_restart, recent_restarts
-from raylite.router.cli.printing.progress import reserve_stdout
-from raylite.router.cli.printing.wording import describe_head_loss, describe_restarts, fault_tolerance_summary
+from raylite.router.cli.printing.progress import reserve_stdout_for_results
+from raylite.router.cli.printing.wording import (
+    describe_head_node_loss,
+    describe_restarts,
+    fault_tolerance_summary,
+)
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status import reports
 
@@ -42,7 +46,7 @@ def test_laptop_is_healthy_although_its_head_is_a_single_point_of_failure(capsys
         (), (), 0, head=LAPTOP, restarts=(Restart("registry", RestartCause.CRASH, time.time()),)
     )
     assert status.is_healthy
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         reports.print_system_status(status, as_json=False)
     shown = capsys.readouterr().out
     assert "single point of failure" in shown
@@ -51,26 +55,30 @@ def test_laptop_is_healthy_although_its_head_is_a_single_point_of_failure(capsys
 
 
 def test_cluster_without_gcs_fault_tolerance_lasts_as_long_as_its_shortest_worker():
-    (line,) = describe_head_loss(head_status("memory", ["follower:0", "replica:shop:a"], [86_400, 60]), 1)
+    (line,) = describe_head_node_loss(
+        head_status("memory", ["follower:0", "replica:shop:a"], [86_400, 60]), 1
+    )
     assert "single point of failure: GCS fault tolerance is off" in line
     assert "for 60 s" in line
     assert "raylite up" in line
 
 
 def test_cluster_with_gcs_fault_tolerance_names_what_stops_with_the_head():
-    summary, actors = describe_head_loss(head_status("redis", ["primary:shop", "follower:0"], [86_400]), 0)
+    summary, actors = describe_head_node_loss(
+        head_status("redis", ["primary:shop", "follower:0"], [86_400]), 0
+    )
     assert "is on (redis). Awake databases keep serving for 24 h" in summary
     assert "lose its quorum" in summary
     assert actors == "These actors stop with the head: primary:shop."
 
 
 def test_unknown_storage_does_not_count_as_fault_tolerance():
-    assert "was not detected" in describe_head_loss(head_status("", [], [60]), 1)[0]
+    assert "was not detected" in describe_head_node_loss(head_status("", [], [60]), 1)[0]
 
 
 def test_json_has_the_head_and_the_restarts(capsys):
     status = SystemStatus((), (), 0, head=LAPTOP, restarts=(Restart("registry", RestartCause.MEMORY, 5.0),))
-    with reserve_stdout():
+    with reserve_stdout_for_results():
         reports.print_system_status(status, as_json=True)
     found = json.loads(capsys.readouterr().out)
     assert found["head"]["gcs_fault_tolerance"] is False

@@ -13,8 +13,8 @@ from tests.table_files import read
 from raylite import ParameterError
 from raylite.policies import limits
 from raylite.router.features.files.tables.batches import RowEncoder
-from raylite.router.features.files.tables.options import ReadOptions
-from raylite.router.features.files.tables.sources import SourceReader
+from raylite.router.features.files.tables.options import TableLoadOptions
+from raylite.router.features.files.tables.sources import TableSourceReader
 from raylite.router.features.files.tables.target import TargetTable
 
 NOON = dt.datetime(2024, 1, 31, 12, 0, 10)
@@ -116,7 +116,9 @@ def test_stream_is_consumed_one_batch_at_a_time_in_bounded_chunks():
     stream = pa.RecordBatchReader.from_batches(batch.schema, (produced.append(n) or batch for n in range(3)))
     target = TargetTable("t", [])
     encoder = RowEncoder(target)
-    for values in SourceReader(target, ReadOptions(), lambda step: None).read_in_memory_data(stream):
+    for values in TableSourceReader(target, TableLoadOptions(), lambda step: None).read_in_memory_data(
+        stream
+    ):
         for chunk in encoder.encode(values):
             assert len(chunk) <= 4 * limits.TABLE_LOAD_CHUNK_BYTES
             assert len(produced) * len(batch) - encoder.rows < len(batch)
@@ -201,7 +203,9 @@ REPEATED = pa.DictionaryArray.from_arrays(ZEROS, [LONG, *map(str, range(5000))])
     ids=["dictionary", "polars", "nested", "runs", "skewed", "categorical"],
 )
 def test_batches_are_sized_by_their_decoded_values(source):
-    batches = SourceReader(TargetTable("t", []), ReadOptions(), lambda step: None).read_in_memory_data(source)
+    batches = TableSourceReader(
+        TargetTable("t", []), TableLoadOptions(), lambda step: None
+    ).read_in_memory_data(source)
     sizes = [sum(map(len, one["v"].values)) for one in batches]
     assert sum(sizes) >= 1000 * len(LONG)
     assert max(sizes) <= 4 * limits.TABLE_LOAD_CHUNK_BYTES

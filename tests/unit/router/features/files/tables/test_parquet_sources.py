@@ -12,8 +12,8 @@ from tests.table_files import read
 
 from raylite import LimitExceeded, ParameterError
 from raylite.policies import limits
-from raylite.router.features.files.tables.options import ReadOptions
-from raylite.router.features.files.tables.sources import SourceReader
+from raylite.router.features.files.tables.options import TableLoadOptions
+from raylite.router.features.files.tables.sources import TableSourceReader
 from raylite.router.features.files.tables.target import TargetTable
 
 SPARK = {"use_deprecated_int96_timestamps": True, "store_schema": False}
@@ -30,7 +30,7 @@ def load(path, **options):
 
 
 def batches(path):
-    return SourceReader(TargetTable("t", []), ReadOptions(), lambda step: None).read_file(
+    return TableSourceReader(TargetTable("t", []), TableLoadOptions(), lambda step: None).read_file(
         path, path.name, path
     )
 

@@ -22,9 +22,9 @@ BLOBS = {"existing": {"b": "BLOB"}}
 @pytest.fixture(params=["whole", "tiny"])
 def parse(request, tmp_path, monkeypatch):
     if request.param == "tiny":
-        monkeypatch.setattr(csv_cells, "_BLOCK_CHARACTERS", 3)
+        monkeypatch.setattr(csv_cells, "_READ_BLOCK_CHARACTERS", 3)
         monkeypatch.setattr(csv_cells, "_MAX_LINES_READ_INDIVIDUALLY", 0)
-        monkeypatch.setattr(json_batches, "_BLOCK_CHARACTERS", 3)
+        monkeypatch.setattr(json_batches, "_READ_BLOCK_CHARACTERS", 3)
 
     def parse(data, **options):
         data = data if isinstance(data, str | bytes) else json.dumps(data)

@@ -33,8 +33,8 @@ def parse(tmp_path):
 def blocks(request, monkeypatch):
     """Run a test again with block boundaries everywhere."""
     if request.param == "tiny":
-        monkeypatch.setattr(csv_cells, "_BLOCK_CHARACTERS", 3)
-        monkeypatch.setattr(json_batches, "_BLOCK_CHARACTERS", 3)
+        monkeypatch.setattr(csv_cells, "_READ_BLOCK_CHARACTERS", 3)
+        monkeypatch.setattr(json_batches, "_READ_BLOCK_CHARACTERS", 3)
 
 
 SAME = {

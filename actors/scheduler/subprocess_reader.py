@@ -14,11 +14,11 @@ from typing import Final
 
 from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.child import ChildProcess, MessageChannel
-from raylite.actors.scheduler.isolated_protocol import (
+from raylite.actors.scheduler.subprocess_protocol import (
     FROM_CHILD_CODEC,
     ChildProcessSettings,
     DatabaseFile,
-    IsolatedRequest,
+    SubprocessReadRequest,
 )
 from raylite.actors.sqlite.deadline import timeout_error
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -27,18 +27,18 @@ from raylite.policies.errors import Cancelled, Error, Interrupted, Unreachable
 from raylite.policies.query import Query
 from raylite.policies.sql.validation import validate_query
 
-IDLE_SECONDS: Final = 60.0
+CHILD_IDLE_EXIT_SECONDS: Final = 60.0
 """Time without a query after which the child process exits, to free its memory."""
-_KILL_GRACE_SECONDS: Final = 0.2
+_KILL_DELAY_AFTER_TIMEOUT_SECONDS: Final = 0.2
 """Time after a query's deadline in which the child process may report the timeout, before it is killed.
 
 Clients wait 0.5 s past the deadline.
 """
 _CHILD_DESCRIPTION: Final = "the process that runs read-only queries"
-_CHILD_MODULE: Final = "raylite.actors.scheduler.isolated_child"
+_CHILD_MODULE: Final = "raylite.actors.scheduler.subprocess_main"
 
 
-class IsolatedReader:
+class SubprocessReader:
     """A child process that runs one read-only query at a time. The process starts on demand.
 
     Args:
@@ -71,7 +71,7 @@ class IsolatedReader:
         Another connection must keep `file` open in WAL mode.
         """
         seconds = min(max(0.0, seconds), self._config.max_query_seconds)
-        request = IsolatedRequest(query, time.monotonic() + seconds, counters, file)
+        request = SubprocessReadRequest(query, time.monotonic() + seconds, counters, file)
         with self._lock:
             self._is_interrupted = False
             if self._keeps_file_open:
@@ -98,7 +98,7 @@ class IsolatedReader:
         with self._lock:
             self._kill_child()
 
-    def _execute(self, request: IsolatedRequest, seconds: float) -> ExecutionResult:
+    def _execute(self, request: SubprocessReadRequest, seconds: float) -> ExecutionResult:
         self._raise_if_interrupted(request.query)
         if self._child is not None and not self._child.is_alive():
             self._kill_child()
@@ -119,17 +119,17 @@ class IsolatedReader:
                 raise Unreachable(_CHILD_DESCRIPTION, f"the process ended unexpectedly with {how}")
 
     def _start_child(self) -> ChildProcess:
-        setup = ChildProcessSettings(self._config, self._keeps_file_open, IDLE_SECONDS)
+        setup = ChildProcessSettings(self._config, self._keeps_file_open, CHILD_IDLE_EXIT_SECONDS)
         try:
             return ChildProcess(_CHILD_MODULE, setup, runs_user_code=False)
         except OSError as error:
             raise Unreachable(_CHILD_DESCRIPTION, f"the process could not be started: {error}") from error
 
     def _send_and_receive(
-        self, child: ChildProcess, request: IsolatedRequest, seconds: float
+        self, child: ChildProcess, request: SubprocessReadRequest, seconds: float
     ) -> ExecutionResult:
         """Send a request and receive its response. Raise `OSError` or `EOFError` if the child has exited."""
-        kill_at = request.deadline + _KILL_GRACE_SECONDS
+        kill_at = request.deadline + _KILL_DELAY_AFTER_TIMEOUT_SECONDS
 
         def check_wait() -> None:
             self._raise_if_interrupted(request.query)

@@ -9,8 +9,8 @@ from raylite.policies.config import Config
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement, error_from_failure
 from raylite.router.execution.parameters import resolve_timeout_seconds
-from raylite.router.execution.results import TimedAnswer
-from raylite.router.execution.session_order import counters_after
+from raylite.router.execution.results import TimedResponse
+from raylite.router.execution.session_order import rowid_and_changes_after
 from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
@@ -49,16 +49,16 @@ class FunctionQueryExecutor(TransactionExecutor):
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedAnswer:
+    ) -> TimedResponse:
         """Run a query synchronously on the calling thread. In this class, the query may also be a write."""
         answer = self._send_to_primary(self, mode, statements, seconds)
         if isinstance(answer, Failure):
             raise error_from_failure(answer)
         if answer.wrote:
-            self.last_rowid_and_changes = counters_after(
+            self.last_rowid_and_changes = rowid_and_changes_after(
                 Query("", mode, statements, "", 0.0), answer, self.last_rowid_and_changes
             )
-        return TimedAnswer(answer, 1, 0.0)
+        return TimedResponse(answer, 1, 0.0)
 
     async def run_query(
         self,
@@ -66,8 +66,8 @@ class FunctionQueryExecutor(TransactionExecutor):
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
-    ) -> TimedAnswer:
-        """Run a query without suspending the coroutine. See `Asker.run_query`."""
+    ) -> TimedResponse:
+        """Run a query without suspending the coroutine. See `QueryExecutor.run_query`."""
         return self.try_read_on_calling_thread(
             mode, statements, resolve_timeout_seconds(seconds, self.config.max_query_seconds, self.config)
         )

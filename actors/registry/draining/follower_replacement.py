@@ -13,7 +13,7 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.draining.evacuation import run_with_concurrency_limit
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.registry.lifecycle.hibernation import EVICTION_IDLE_SECONDS, Hibernator
+from raylite.actors.registry.lifecycle.hibernation import MIN_IDLE_SECONDS_BEFORE_EVICTION, Hibernator
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
@@ -22,11 +22,11 @@ from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
 from raylite.policies.quorum import Members
 from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, primary_name
 
-_MAX_CONCURRENT_DATABASES: Final = 64
-_DATABASES_PER_PAGE: Final = 8 * _MAX_CONCURRENT_DATABASES
+_MAX_DATABASES_REPLACING_FOLLOWERS: Final = 64
+_DATABASES_PER_PAGE: Final = 8 * _MAX_DATABASES_REPLACING_FOLLOWERS
 _FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS: Final = 3 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 """Time to wait for a primary to replace one follower. After that the primary continues, and is asked again later."""
-_EVACUATION_WAIT_SECONDS: Final = 10.0
+_WAIT_FOR_PRIMARY_MOVES_SECONDS: Final = 10.0
 """Maximum time that follower replacement waits for primaries to move off the draining nodes.
 
 The download of one large database must not delay the other databases.
@@ -52,10 +52,10 @@ class DrainingFollowerReplacer:
     ) -> None:
         self._catalogue_primary, self._databases, self._node_surveyor = primary, databases, surveyor
         self._database_waker, self._hibernator, self._cluster = waking, hibernation, cluster
-        self._database_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_DATABASES)
-        self._awaited_spare_followers: set[str] = set()
+        self._concurrent_databases_semaphore = asyncio.Semaphore(_MAX_DATABASES_REPLACING_FOLLOWERS)
+        self._spare_followers_already_probed: set[str] = set()
         self._followers_to_replace: Collection[str] = ()
-        self._wakeup = asyncio.Event()
+        self._replacement_requested = asyncio.Event()
         self.last_error_message = ""
 
     async def count_remaining_databases(self, followers: Collection[str]) -> int:
@@ -67,7 +67,7 @@ class DrainingFollowerReplacer:
         """Set the followers to replace in all databases. A running pass over the databases switches to the new set."""
         self._followers_to_replace = followers
         if followers:
-            self._wakeup.set()
+            self._replacement_requested.set()
         else:
             self.last_error_message = ""
 
@@ -78,11 +78,11 @@ class DrainingFollowerReplacer:
         which the databases' availability depends is moving.
         """
         while True:
-            await self._wakeup.wait()
+            await self._replacement_requested.wait()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_EVACUATION_WAIT_SECONDS):
+                async with asyncio.timeout(_WAIT_FOR_PRIMARY_MOVES_SECONDS):
                     await is_quiet.wait()
-            self._wakeup.clear()
+            self._replacement_requested.clear()
             try:
                 await self._wait_for_spare_followers()
                 await self._replace_in_all_databases()
@@ -104,10 +104,10 @@ class DrainingFollowerReplacer:
         starting = (
             self._cluster.actor_proxy(ActorService, one).endpoint()
             for one in names
-            if one not in self._awaited_spare_followers
+            if one not in self._spare_followers_already_probed
         )
         await asyncio.gather(*starting, return_exceptions=True)
-        self._awaited_spare_followers = {*names}
+        self._spare_followers_already_probed = {*names}
 
     async def _replace_in_all_databases(self) -> None:
         """Replace the followers in every database.
@@ -124,7 +124,9 @@ class DrainingFollowerReplacer:
         after, tried = "", {one.name for one in awake}
         while batch:
             try:
-                await run_with_concurrency_limit(self._database_semaphore, self._replace_in_database, batch)
+                await run_with_concurrency_limit(
+                    self._concurrent_databases_semaphore, self._replace_in_database, batch
+                )
             except Error as error:
                 failure, self.last_error_message = failure or error, error.summary
             batch = []
@@ -145,14 +147,14 @@ class DrainingFollowerReplacer:
                     REGISTRY_ACTOR_NAME, "", self._catalogue_primary.members
                 )
             elif _followers_that_are_members(entry.members, self._followers_to_replace):
-                await self._wake_and_replace(entry)
+                await self._wake_and_replace_followers(entry)
         except DatabaseNotFound:
             return
         except Error as error:
             name = entry.name if entry else REGISTRY_DATABASE
             raise Unreachable(f"could not replace a follower of database {name!r}", error.summary) from error
 
-    async def _wake_and_replace(self, seen: DatabaseEntry) -> None:
+    async def _wake_and_replace_followers(self, seen: DatabaseEntry) -> None:
         was_awake = self._databases.find_active(seen.name) is not None
         entry = await self._database_waker.wake(seen.name, briefly=True)
         await self._ask_primary_to_replace_followers(
@@ -162,10 +164,10 @@ class DrainingFollowerReplacer:
             current = self._databases.awake_databases.find_by_id(entry.database_id)
             with contextlib.suppress(Error):
                 if current is None or await self._hibernator.hibernate(
-                    current, EVICTION_IDLE_SECONDS, compacts=True
+                    current, MIN_IDLE_SECONDS_BEFORE_EVICTION, compacts=True
                 ):
                     return
-            await asyncio.sleep(EVICTION_IDLE_SECONDS)
+            await asyncio.sleep(MIN_IDLE_SECONDS_BEFORE_EVICTION)
 
     async def _ask_primary_to_replace_followers(self, actor: str, host: str, members: Members | None) -> None:
         primary = self._cluster.actor_proxy(

@@ -1,4 +1,4 @@
-"""The main program of an `IsolatedReader`'s child process.
+"""The main program of an `SubprocessReader`'s child process.
 
 This module and its imports must not import Ray, which would make the process large and slow to start.
 """
@@ -21,11 +21,11 @@ from raylite.actors.platform.child import (
     exit_child,
     set_kill_alarm,
 )
-from raylite.actors.scheduler.isolated_protocol import (
+from raylite.actors.scheduler.subprocess_protocol import (
     TO_CHILD_CODEC,
     ChildProcessSettings,
     DatabaseFile,
-    IsolatedRequest,
+    SubprocessReadRequest,
 )
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -48,12 +48,12 @@ class _ReadOnlyQueryServer:
         self._child_settings = setup
         self._engine: Engine | None = None
 
-    def execute(self, request: IsolatedRequest) -> ExecutionResult:
+    def execute(self, request: SubprocessReadRequest) -> ExecutionResult:
         try:
             engine = self._engine = self._engine or self._open_engine(request.file)
         except Error as error:
             return ExecutionResult([], False, error)
-        engine.set_change_counters(request.writer_counters)
+        engine.set_change_counters(request.writer_change_counters)
         seconds = max(0.0, request.deadline - time.monotonic())
         set_kill_alarm(seconds)
         execution = engine.execute(request.query, seconds)

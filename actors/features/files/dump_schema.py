@@ -34,7 +34,7 @@ _CREATE_SQLITE_TABLE_PATTERN: Final = re.compile(
 _MISSING_SQLITE_SEQUENCE_PATTERN: Final = re.compile(
     r"no such table: (?:main\.)?sqlite_sequence", re.IGNORECASE
 )
-_SCRATCH_TABLE: Final = "_raylite_sequence"
+_DUMMY_AUTOINCREMENT_TABLE: Final = "_raylite_sequence"
 _BAD_DUMP_ERRORS: Final = (apsw.SQLError, apsw.CorruptError, apsw.ConstraintError)
 
 
@@ -44,7 +44,7 @@ class DumpSchemaRestorer:
     def __init__(self, connection: Connection, internal: InternalSql) -> None:
         self._connection, self._internal_sql = connection, internal
         self._pending_virtual_tables: list[tuple[str, str]] = []
-        self._pending_sql_bytes = 0
+        self._virtual_table_sql_bytes = 0
         self._last_declared_virtual_table: str | None = None
 
     def intercept_statement(self, word: str, sql: str) -> bool:
@@ -77,8 +77,10 @@ class DumpSchemaRestorer:
         """
         if not _MISSING_SQLITE_SEQUENCE_PATTERN.fullmatch(str(error)):
             return False
-        self._execute_with_authorizer(f"CREATE TABLE {_SCRATCH_TABLE} (id INTEGER PRIMARY KEY AUTOINCREMENT)")
-        self._execute_with_authorizer(f"DROP TABLE {_SCRATCH_TABLE}")
+        self._execute_with_authorizer(
+            f"CREATE TABLE {_DUMMY_AUTOINCREMENT_TABLE} (id INTEGER PRIMARY KEY AUTOINCREMENT)"
+        )
+        self._execute_with_authorizer(f"DROP TABLE {_DUMMY_AUTOINCREMENT_TABLE}")
         return True
 
     def add_pending_virtual_tables(self) -> None:
@@ -106,10 +108,10 @@ class DumpSchemaRestorer:
         if shape.removesuffix(" ;") == _SCHEMA_INSERT_TOKEN_TEMPLATE and len(values) == 4:
             kind, name, table, sql = values
             if kind == "table" and name == table and _creates_virtual_table(sql, name):
-                self._pending_sql_bytes += len(sql)
-                if self._pending_sql_bytes > limits.SCRIPT_BYTES:
+                self._virtual_table_sql_bytes += len(sql)
+                if self._virtual_table_sql_bytes > limits.SCRIPT_BYTES:
                     what = "the size of the file's virtual table definitions"
-                    raise LimitExceeded(what, self._pending_sql_bytes, limits.SCRIPT_BYTES, "bytes")
+                    raise LimitExceeded(what, self._virtual_table_sql_bytes, limits.SCRIPT_BYTES, "bytes")
                 self._pending_virtual_tables.append((name, sql))
                 self._last_declared_virtual_table = name
                 return

@@ -14,9 +14,9 @@ import msgspec
 import pytest
 
 from raylite.actors.platform.cancellation import cancel
-from raylite.actors.scheduler import isolated
-from raylite.actors.scheduler.isolated import IsolatedReader
-from raylite.actors.scheduler.isolated_protocol import DatabaseFile
+from raylite.actors.scheduler import subprocess_reader
+from raylite.actors.scheduler.subprocess_protocol import DatabaseFile
+from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
@@ -29,7 +29,7 @@ ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELEC
 COUNTERS = (7, 8, 9)
 
 
-class Reader(IsolatedReader):
+class Reader(SubprocessReader):
     """Reads one file."""
 
     def __init__(self, path, config, *, on_primary):
@@ -240,7 +240,7 @@ def test_missing_file_is_reported(tmp_path: Path) -> None:
 def test_idle_child_exits_and_the_next_query_restarts_it(
     reader: Reader, monkeypatch: pytest.MonkeyPatch, noticed: bool
 ) -> None:
-    monkeypatch.setattr(isolated, "IDLE_SECONDS", 0.3)
+    monkeypatch.setattr(subprocess_reader, "CHILD_IDLE_EXIT_SECONDS", 0.3)
     pid = serving_pid(reader)
     wait_for_exit(pid)
     if not noticed:  # as if it exited just after the parent checked
@@ -267,12 +267,12 @@ def test_child_has_no_ray_and_no_inherited_descriptors(reader: Reader, tmp_path:
 
 PARENT = """
 import sys
-from raylite.actors.scheduler.isolated import IsolatedReader
-from raylite.actors.scheduler.isolated_protocol import DatabaseFile
+from raylite.actors.scheduler.subprocess_reader import SubprocessReader
+from raylite.actors.scheduler.subprocess_protocol import DatabaseFile
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.query import Mode, Query, Statement
 
-reader, file = IsolatedReader(DEFAULT_CONFIG, keeps_file_open=True), DatabaseFile(sys.argv[1].encode(), True)
+reader, file = SubprocessReader(DEFAULT_CONFIG, keeps_file_open=True), DatabaseFile(sys.argv[1].encode(), True)
 for sql, seconds in ("SELECT 1", 30.0), (sys.argv[2], float(sys.argv[3])):
     reader.execute(Query("test", Mode.RUN, (Statement(sql),), "", seconds), seconds, (0, 0, 0), file)
     print(reader.pid, flush=True)

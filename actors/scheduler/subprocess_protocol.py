@@ -1,4 +1,4 @@
-"""The messages between an `IsolatedReader` and its child process."""
+"""The messages between an `SubprocessReader` and its child process."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def extension_names(extensions: ExtensionFactories) -> tuple[str, ...]:
     return tuple(f"{one.__module__}:{one.__qualname__}" for one in extensions)
 
 
-class IsolatedRequest(msgspec.Struct, frozen=True, array_like=True):
+class SubprocessReadRequest(msgspec.Struct, frozen=True, array_like=True):
     """A request to the child process to run one read-only query. The response is an `ExecutionResult`.
 
     `deadline` is on the `time.monotonic` clock, which all processes of a machine share.
@@ -43,7 +43,7 @@ class IsolatedRequest(msgspec.Struct, frozen=True, array_like=True):
 
     query: Query
     deadline: float
-    writer_counters: tuple[int, int, int]
+    writer_change_counters: tuple[int, int, int]
     file: DatabaseFile
 
 
@@ -53,7 +53,7 @@ def _decode_error(_kind: type, value: Any) -> errors.Error:
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=errors.encode)
-TO_CHILD_CODEC: Final = MessageCodec(_ENCODER, msgspec.msgpack.Decoder(IsolatedRequest))
+TO_CHILD_CODEC: Final = MessageCodec(_ENCODER, msgspec.msgpack.Decoder(SubprocessReadRequest))
 FROM_CHILD_CODEC: Final = MessageCodec(
     _ENCODER, msgspec.msgpack.Decoder(ExecutionResult, dec_hook=_decode_error)
 )
