@@ -127,7 +127,7 @@ class ThreadPool:
                 job.must_wake_event_loop_when_done = True
                 if job.completion_lock.acquire(
                     blocking=False
-                ):  # the thread may have read `is_detached` too early
+                ):  # the thread may have read `must_wake_event_loop_when_done` too early
                     self._loop.call_soon(self._finish_job, job)
         if self._job_check_timer is None or self._uses_stuck_job_check_interval:
             self._set_job_check_timer(rarely=False)

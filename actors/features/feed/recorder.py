@@ -43,7 +43,7 @@ class ChangeRecorder(EngineExtension):
     Nothing is pending between queries, so savepoints need no further care. If a write path ever skips `after_write`, a
     commit hook rolls its transaction back rather than leave a gap.
 
-    `records_writes` is False once the feed is known to have no tables. The connection then has neither hook.
+    `needs_write_hooks` is False once the feed is known to have no tables. The connection then has neither hook.
     """
 
     def __init__(self, engine: Engine) -> None:
