@@ -56,7 +56,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
         settings: The settings that differ from their defaults.
         hosted: See `SystemOverview`.
         guests: The hosted primaries and replicas that `CliSession.status_with_load_sample` sampled, by host.
-        starting_replicas: The replicas among `missing` whose process has not started.
+        starting: The replicas among `missing` whose process has not started.
         drains: See `SystemOverview`.
         head: The status of Ray's head node, or None without Ray. It does not affect `is_healthy`.
         restarts: The recent restarts of actors, newest first. They do not affect `is_healthy`.

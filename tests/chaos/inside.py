@@ -44,7 +44,7 @@ def install() -> None:
         return Identity(name, region, key)
 
     _put(service, Identity=named, connect=dialling(world))
-    _put(machine, here=WrongClocks(world))
+    _put(machine, current_machine=WrongClocks(world))
     _cut_sockets(world)
     _put(journal, RealFileSystem=wrong_files(world))
 

@@ -353,7 +353,7 @@ def test_async_sqlalchemy_never_waits_on_its_loop(database: Database) -> None:
         engine = create_async_engine("raylite+aio:///shop", connect_args={"name": database})
         async with engine.connect() as connection:
             result = await connection.execute(text(ALL))
-            assert result.cursor._remaining_batches is None  # type: ignore[attr-defined]
+            assert result.cursor._server_cursor_reader is None  # type: ignore[attr-defined]
             assert result.all() == EXPECTED
         async with AsyncSession(engine) as session:
             streamed = await session.stream(text(STALLING))

@@ -25,7 +25,7 @@ def old():
 CALLS = {
     "describe": lambda db, _: db.info(),
     "set_placement": lambda db, _: db.set_placement("dedicated"),
-    "moment": lambda db, _: db.at(datetime.now(UTC)),
+    "bookmark_at_time": lambda db, _: db.at(datetime.now(UTC)),
     "restore": lambda db, bookmark: db.restore(bookmark),
     "fork": lambda db, _: db.fork("copy"),
     "verify": lambda db, _: db.verify(),

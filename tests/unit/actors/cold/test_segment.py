@@ -236,7 +236,7 @@ def test_an_envelope_of_a_later_version_is_refused(small: tuple[EncodedSegment, 
 
 def test_chunk_of_a_later_version_is_not_taken_for_corruption():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raylite.actors.core.chunk.VERSION", 9)
+        patch.setattr("raylite.actors.core.chunk.CHUNK_FORMAT_VERSION", 9)
         later = encode_segment(
             DATABASE, initial_bookmark(DATABASE), [b"\x09" + chunk(1, 1, 0, last=True, time_us=1)[1:]]
         )

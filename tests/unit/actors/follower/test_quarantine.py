@@ -97,7 +97,7 @@ def later_kind(disk, patch):
 
 
 def later_record(disk, patch):
-    patch.setattr("raylite.actors.follower.records.VERSION", 9)
+    patch.setattr("raylite.actors.follower.records.RECORD_FORMAT_VERSION", 9)
     stored(disk, begin("new"))
 
 

@@ -60,7 +60,7 @@ class File(SimpleNamespace):
 
 def test_reporter_batches_reads_and_stops_when_idle(monkeypatch):
     monkeypatch.setattr(read_reports, "MIN_REPORT_INTERVAL_SECONDS", 0)
-    file, reports = File(counter=ReadCounter()), []
+    file, reports = File(read_statistics=ReadCounter()), []
 
     async def call(actor, method, database_id, counts, seconds):
         reports.append(counts.queries)
@@ -69,7 +69,7 @@ def test_reporter_batches_reads_and_stops_when_idle(monkeypatch):
     def read(reporter, count):
         for _ in range(count):
             reporter.track_reader(file, "replica:shop:weur", "id")
-            file.counter.count_query([Statement("SELECT 1")], [result()])
+            file.read_statistics.count_query([Statement("SELECT 1")], [result()])
 
     async def body():
         reporter = read_reports.InProcessReadReporter(call)
