@@ -144,7 +144,7 @@ def test_notice_uploads_at_once_and_followers_are_replaced_after_the_node_has_en
         written = str(primary.position)
         system.drains[NODE] = True
         await until(
-            lambda: primary.archive_manager.state().archived_bookmark == written,
+            lambda: primary.archive_manager.upload_state().archived_bookmark == written,
             2 * limits.DRAIN_CHECK_SECONDS,
         )
         system.power_off(NODE)

@@ -188,7 +188,7 @@ def test_host_that_cannot_reach_its_followers_moves_to_another_node():
         actor = system.actors["host:enam:0"]
         silent = ("follower:0", "follower:1", "follower:2")
         watch = actor.service._follower_monitor
-        watch.__class__ = type("CutOff", (type(watch),), {"silent": silent})
+        watch.__class__ = type("CutOff", (type(watch),), {"silent_followers": silent})
         await until(lambda: system.actors.get("host:enam:0") not in (None, actor))
         assert system.actors["host:enam:0"].node is not actor.node
         await insert(database, 1)
@@ -396,7 +396,7 @@ def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
         await created(driver, "read", "weur")
         await until(lambda: "replica:read:weur" in guests(system))
         idleness = guests(system)["replica:read:weur"].idle_timer
-        idleness.__class__ = type("Busy", (type(idleness),), {"seconds": 0.0, "__slots__": ()})
+        idleness.__class__ = type("Busy", (type(idleness),), {"idle_seconds": 0.0, "__slots__": ()})
         await asyncio.sleep(3)
         await created(driver, "idle")
         await until(lambda: "primary:idle" not in guests(system), 10)
@@ -430,8 +430,7 @@ def test_followers_trim_the_log_of_an_evicted_database():
         entry = await ask(driver, "lookup", "a")
         await asyncio.sleep(15)  # the idle primary has sent nothing for a while
         logs = [
-            system.service(one.follower)._log_store._log_store[entry.database_id]
-            for one in entry.members.current
+            system.service(one.follower)._log_store._logs[entry.database_id] for one in entry.members.current
         ]
         assert all(log.stored_log.oldest_segment is not None for log in logs)
         hibernation.excess_guests = lambda guests, capacity: 1
