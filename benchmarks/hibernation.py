@@ -21,7 +21,7 @@ from rich.console import Console
 import raylite
 from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
-from raylite.policies.config import PLACEMENTS
+from raylite.policies.config import PLACEMENT_MODE_NAMES
 from raylite.policies.status import SystemOverview
 from raylite.router.cli.lifecycle.cluster import descendant_pids
 from raylite.router.client import api
@@ -139,7 +139,7 @@ def main() -> None:
     parser.add_argument("--used", type=int, default=200, help="how many are used once")
     parser.add_argument("--active", type=int, default=50, help="how many are used at a time")
     parser.add_argument("--wakes", type=int, default=100)
-    parser.add_argument("--placement", choices=PLACEMENTS, default="dedicated")
+    parser.add_argument("--placement", choices=PLACEMENT_MODE_NAMES, default="dedicated")
     recorder = Recorder("hibernation", parser)
     chosen = recorder.arguments
     console.print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")

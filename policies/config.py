@@ -11,38 +11,38 @@ from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.port_range import ANY_PORT, parse_port_range
 
 _DAY_SECONDS = 86_400
-PLACEMENTS = ("auto", "dedicated", "shared")
-CHOICES = {"placement": PLACEMENTS, "functions": ("on", "off")}
+PLACEMENT_MODE_NAMES = ("auto", "dedicated", "shared")
+CHOICES_BY_SETTING = {"placement": PLACEMENT_MODE_NAMES, "functions": ("on", "off")}
 """The allowed values of each setting that is a choice between words."""
 
 
-class Range(NamedTuple):
+class SettingRange(NamedTuple):
     """The inclusive bounds of a setting."""
 
     minimum: int
     maximum: int
 
 
-RANGES = {
+RANGES_BY_SETTING = {
     # A query needs time to wake its database. A day keeps every wait finite.
-    "query_seconds": Range(1, _DAY_SECONDS),
-    "max_query_seconds": Range(1, _DAY_SECONDS),
+    "query_seconds": SettingRange(1, _DAY_SECONDS),
+    "max_query_seconds": SettingRange(1, _DAY_SECONDS),
     # An open transaction blocks every other write.
-    "transaction_seconds": Range(1, 3600),
-    "transaction_idle_seconds": Range(1, 3600),
+    "transaction_seconds": SettingRange(1, 3600),
+    "transaction_idle_seconds": SettingRange(1, 3600),
     # The page caches of a process's connections share the heap.
-    "sqlite_heap_bytes": Range(64 << 20, 1 << 40),
-    "result_rows": Range(1, 1_000_000_000),
+    "sqlite_heap_bytes": SettingRange(64 << 20, 1 << 40),
+    "result_rows": SettingRange(1, 1_000_000_000),
     # A result travels in one frame (`limits.MAX_FRAME_BYTES`).
-    "result_bytes": Range(1 << 10, 256 << 20),
+    "result_bytes": SettingRange(1 << 10, 256 << 20),
     # A lease must outlast several heartbeats, and a takeover must fit in `limits.ACTOR_START_TIMEOUT_SECONDS`.
-    "lease_seconds": Range(2, 30),
-    "dedicated_per_node": Range(0, 1000),
-    "hosts_per_node": Range(1, 64),
+    "lease_seconds": SettingRange(2, 30),
+    "dedicated_per_node": SettingRange(0, 1000),
+    "hosts_per_node": SettingRange(1, 64),
     # A full garbage collection of a larger host could outlast a lease.
-    "host_capacity": Range(4, 2000),
+    "host_capacity": SettingRange(4, 2000),
     # The interpreter and raylite's own modules need about 50 MiB.
-    "function_memory_bytes": Range(128 << 20, 1 << 40),
+    "function_memory_bytes": SettingRange(128 << 20, 1 << 40),
 }
 
 
@@ -101,19 +101,19 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 def check_setting(name: str, value: object) -> None:
     """Raise `ParameterError` unless `name` is a setting and `value` is valid for it."""
-    if name in CHOICES:
-        if value not in CHOICES[name]:
-            *others, last = CHOICES[name]
+    if name in CHOICES_BY_SETTING:
+        if value not in CHOICES_BY_SETTING[name]:
+            *others, last = CHOICES_BY_SETTING[name]
             what = "a placement" if name == "placement" else f"a valid value for {name}"
             raise ParameterError(f"{value!r} is not {what}", f"Use {', '.join(others)} or {last}.")
         return
     if name == "actor_ports":
         parse_port_range(value)
         return
-    if name not in RANGES:
+    if name not in RANGES_BY_SETTING:
         names = ", ".join(Config.__struct_fields__)
         raise ParameterError(f"{name!r} is not a setting", f"The settings are {names}.")
-    minimum, maximum = RANGES[name]
+    minimum, maximum = RANGES_BY_SETTING[name]
     is_time = name.endswith("_seconds")
     is_allowed_type = not isinstance(value, bool) and (is_time or isinstance(value, int))
     if is_allowed_type and isinstance(value, int | float) and minimum <= value <= maximum:  # false for NaN

@@ -50,7 +50,7 @@ MAX_LOG_CHUNK_BYTES = 1 << 20
 """Maximum size of the pages in one log chunk. A larger log entry is split into several chunks."""
 MAX_APPEND_MESSAGE_BYTES = 1 << 20
 """Maximum size of the chunks in one append message. A message can always hold one chunk."""
-PEER_INFLIGHT_BYTES = 8 << 20
+MAX_INFLIGHT_BYTES_PER_PEER = 8 << 20
 """Maximum size of the chunks that a leader has sent to one peer and that the peer has not acknowledged."""
 REPLICA_EARLY_SEND_THRESHOLD_CHUNKS = 64
 """Number of uncommitted log chunks above which the primary sends chunks to replicas before they are committed.
@@ -133,7 +133,7 @@ This applies to a query on the event loop, on the connection that is reserved fo
 """
 WORKER_THREAD_BLOCKING_WAIT_SECONDS = 0.003
 """Time that the event loop blocks while it waits for a worker thread's result, before it handles other events."""
-READ_CONNECTIONS = 4
+MAX_CONCURRENT_SLOW_READS = 4
 """Number of slow reads that a primary or replica runs at a time. One more connection is reserved for fast reads."""
 MAX_READER_PROCESSES = 2
 """Number of child processes in which a primary or replica runs the queries of read-only tokens."""
@@ -162,7 +162,7 @@ PRIMARY_UNRESPONSIVE_SECONDS = 2 * LEASE_SECONDS
 """Time without a response after which a primary is reported to the registry as missing."""
 SQL_CACHE_ENTRIES = 4096
 """Number of entries in a cache that is keyed by SQL."""
-CACHED_SQL_CHARACTERS = 10_000
+MAX_CACHED_SQL_CHARACTERS = 10_000
 """Maximum length of the SQL that a cache uses as a key."""
 
 # Cursors
@@ -312,7 +312,7 @@ HTTP_SHUTDOWN_SECONDS = 30
 """Time that the requests in flight have to finish when a gateway stops."""
 GATEWAY_DRAIN_SECONDS = 35.0
 """Time that a caller waits for a gateway to drain. It exceeds the time that the gateway's requests have."""
-HTTP_GRAPHQL_BYTES = 64 << 10
+MAX_GRAPHQL_BODY_BYTES = 64 << 10
 """Maximum size of the body of a GraphQL request."""
 MAX_GATEWAY_STATS_ENTRIES = 4096
 """Maximum number of entries in a gateway's query statistics. An entry covers one database, hour and statement."""
@@ -479,7 +479,7 @@ UNREFERENCED_OBJECT_GRACE_SECONDS = 24 * 3600.0
 """Time for which an unreferenced object stays in cold storage, because its manifest may be about to be written."""
 COLD_RETENTION_SECONDS = 30 * 24 * 3600.0
 """Default retention of history for time travel. `raylite up --retention` changes it."""
-FOLLOWER_CLOCK_SKEW_SECONDS = 1.0
+MAX_FOLLOWER_CLOCK_SKEW_SECONDS = 1.0
 """Maximum difference between a primary's clock and the clocks of most of its followers.
 
 Beyond it, the primary takes the timestamps of its log entries from the followers' clocks.
@@ -493,7 +493,7 @@ UNUSED_FORK_FILE_EXPIRY_SECONDS = 600.0
 """Time after which a database file that was cloned for a fork is deleted, unless the fork's primary has opened it."""
 RECOVERY_TIMEOUT_SECONDS = 3600.0
 """Time that a recovery from cold storage waits for the catalogue, and for the recovery point of each database."""
-COLD_CLOCK_SKEW_SECONDS = 3600.0
+MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS = 3600.0
 """Maximum difference between the object store's clock and the local one. Beyond it, nothing is deleted."""
 COLD_TEMP_FILE_EXPIRY_SECONDS = 3600.0
 """Age at which an unfinished temporary file of cold storage counts as abandoned."""
@@ -523,7 +523,7 @@ LOG_BYTES = 16 << 20
 # Connections
 MAX_FRAME_BYTES = (1 << 20) + MAX_LOG_CHUNK_BYTES + MAX_APPEND_MESSAGE_BYTES + MAX_RESULT_BYTES_SETTING
 """Maximum size of one frame on a connection between processes."""
-HANDSHAKE_FRAME_BYTES = 4096
+MAX_HANDSHAKE_FRAME_BYTES = 4096
 """Maximum size of a frame before both sides of a connection are authenticated."""
 HANDSHAKE_TIMEOUT_SECONDS = 5.0
 """Time that a new connection has to complete its handshake."""
@@ -559,7 +559,7 @@ PROCESS_START_TIMEOUT_SECONDS = 300.0
 """Time that a Ray node, or an actor's process, has to start on a busy machine."""
 CATALOGUE_PAGE_ROWS = 10_000
 """Number of databases that the registry reads from its catalogue in one query."""
-ROUTE_POLL_SECONDS = 20.0
+ROUTE_LONG_POLL_SECONDS = 20.0
 """Longest wait of a client's long poll for route changes."""
 
 # Hibernation
@@ -655,11 +655,11 @@ Each of these databases must be running, so the number is below a shared host's 
 
 assert LEASE_CLOCK_DRIFT_SECONDS < LEASE_SECONDS / 2
 assert HEARTBEAT_SECONDS * 4 < LEASE_SECONDS
-assert MAX_LOG_CHUNK_BYTES <= MAX_APPEND_MESSAGE_BYTES <= PEER_INFLIGHT_BYTES <= IN_MEMORY_LOG_BYTES
+assert MAX_LOG_CHUNK_BYTES <= MAX_APPEND_MESSAGE_BYTES <= MAX_INFLIGHT_BYTES_PER_PEER <= IN_MEMORY_LOG_BYTES
 assert FOLLOWER_LOG_READ_BYTES >= MAX_LOG_CHUNK_BYTES
 assert BOOKMARK_WAIT_SECONDS < CONFIRM_SECONDS
 assert WAL_CHECKPOINT_BYTES < WAL_PAUSE_BYTES < WAL_SNAPSHOT_BYTES
 assert MAX_UNCOMMITTED_CHUNKS < MAX_REQUESTS_PER_CONNECTION
-assert WRITE_BUFFER_BYTES <= PEER_INFLIGHT_BYTES <= MAX_UNSENT_BYTES_PER_CONNECTION
+assert WRITE_BUFFER_BYTES <= MAX_INFLIGHT_BYTES_PER_PEER <= MAX_UNSENT_BYTES_PER_CONNECTION
 assert COLD_COMPRESSION_BLOCK_BYTES + MAX_LOG_CHUNK_BYTES < COLD_SEGMENT_BYTES < COLD_WAITING_BYTES
 assert COLD_SNAPSHOT_TIMEOUT_SECONDS * 2 < UNREFERENCED_OBJECT_GRACE_SECONDS <= COLD_RETENTION_SECONDS

@@ -8,10 +8,10 @@ from typing import TypeVar
 
 from raylite.policies import limits
 
-V = TypeVar("V")
+_CachedValueT = TypeVar("_CachedValueT")
 
 
-class SqlCache(OrderedDict[str, V]):
+class SqlCache(OrderedDict[str, _CachedValueT]):
     """A cache keyed by SQL text, which keeps the `capacity` most recently stored entries.
 
     A lookup does not change their order.
@@ -21,14 +21,14 @@ class SqlCache(OrderedDict[str, V]):
 
     def __init__(self, capacity: int) -> None:
         super().__init__()
-        self._capacity = capacity
+        self._max_entries = capacity
 
-    def put(self, sql: str, value: V) -> None:
+    def put(self, sql: str, value: _CachedValueT) -> None:
         """Store a value, and evict the oldest entry if the cache is full. Nothing is stored for very long SQL."""
-        if len(sql) > limits.CACHED_SQL_CHARACTERS:
+        if len(sql) > limits.MAX_CACHED_SQL_CHARACTERS:
             return
         self.pop(sql, None)  # move_to_end() would raise if another thread had evicted the entry.
         self[sql] = value
-        if len(self) > self._capacity:
+        if len(self) > self._max_entries:
             with suppress(KeyError):  # Other threads emptied the cache.
                 self.popitem(last=False)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from raylite.policies.errors import InvalidName
-from raylite.policies.errors.name_rules import broken_rule
+from raylite.policies.errors.name_rules import violated_name_rule
 
 MAX_REGION_NAME_CHARACTERS = 63
 """The maximum length of a region's name, which is Ray's limit for the value of a node label."""
@@ -19,7 +19,7 @@ _REGION_NAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 
 def checked_database_name(text: str) -> str:
     """Return `text` if it is a valid name for a user's database. Otherwise raise `InvalidName`."""
-    if rule := broken_rule(text):
+    if rule := violated_name_rule(text):
         raise InvalidName(text[:80], rule)
     return text
 

@@ -54,7 +54,7 @@ def has_quorum_without(members: Members, without: Iterable[Member]) -> bool:
     return is_quorum(members, [one for one in members.all_members if one not in out])
 
 
-def agreed(members: Members, value: Callable[[Member], float]) -> float:
+def highest_value_reached_by_quorum(members: Members, value: Callable[[Member], float]) -> float:
     """Return the highest value that a quorum of followers has reached, as Raft computes its commit index.
 
     `value` gives each follower's value. A quorum is a majority of every member set.

@@ -59,7 +59,7 @@ _ROUND_TRIP_TABLE_MS: tuple[tuple[int, ...], ...] = (
     (280, 220, 330, 160, 180, 240, 280),
     (220, 170, 290, 110, 120, 90, 180, 150),
 )
-_ROUND_TRIPS_MS: Mapping[frozenset[str], float] = {
+_ROUND_TRIP_MS_BY_REGION_PAIR: Mapping[frozenset[str], float] = {
     frozenset((a, b)): float(ms)
     for a, row in zip(_ROUND_TRIP_TABLE_REGIONS, _ROUND_TRIP_TABLE_MS, strict=True)
     for b, ms in zip(_ROUND_TRIP_TABLE_REGIONS, row, strict=False)
@@ -103,7 +103,7 @@ class Regions(msgspec.Struct, frozen=True):
         A table has the times between built-in regions. For others, the time is `BASE_ROUND_TRIP_MS` plus
         `ROUND_TRIP_MS_PER_KM` for each kilometre.
         """
-        typical = _ROUND_TRIPS_MS.get(frozenset((a, b)))
+        typical = _ROUND_TRIP_MS_BY_REGION_PAIR.get(frozenset((a, b)))
         if typical is not None and a not in self.own and b not in self.own:
             return typical
         distance = self.distance_km(a, b)

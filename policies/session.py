@@ -66,7 +66,7 @@ PRIMARY_ONLY_STATE = SessionState(needs_primary=True, always_primary=True)
 """The state for queries without a session, which all go to the primary."""
 
 
-def begin(constraint: str = FIRST_UNCONSTRAINED) -> SessionState:
+def initial_session_state(constraint: str = FIRST_UNCONSTRAINED) -> SessionState:
     """Return the state of a new session.
 
     `constraint` is "first-unconstrained", "first-primary", "always-primary", or a bookmark that the first query must

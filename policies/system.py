@@ -166,7 +166,7 @@ def checked_hibernate_seconds(seconds: float) -> float:
     )
 
 
-def checked_retention(days: float) -> float:
+def retention_days_to_seconds(days: float) -> float:
     """Validate the number of days of history to keep for time travel, and return it in seconds.
 
     0 means keep the previous setting.

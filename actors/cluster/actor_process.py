@@ -35,13 +35,13 @@ def prepare_actor_process(name: str) -> None:
     machine.current_machine.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
     progress.enable_loop_stall_detection()
     restarts.restart_listeners.add(restart_history.add)
-    machine.current_machine.start_thread(_publish_reconnect_timeout, "raylite-announce")
+    machine.current_machine.start_thread(_publish_head_reconnect_timeout, "raylite-announce")
     if name == ROUTING_ACTOR_NAME:
         actor_id = str(ray.get_runtime_context().get_actor_id())
         machine.current_machine.start_thread(lambda: _run_restarter(actor_id), "raylite-restarter")
 
 
-def _publish_reconnect_timeout() -> None:
+def _publish_head_reconnect_timeout() -> None:
     with contextlib.suppress(RayError):  # `raylite status` then assumes Ray's default
         head_status.publish_reconnect_timeout()
 

@@ -80,7 +80,7 @@ class RayConnection:
             system.join(recorded)  # with its token
             return
         if address is not None and address != "local":
-            system.start_ray(address)
+            system.connect_or_start_ray(address)
             return
         data_format.check_stored_formats(path, cold_location.absolute_cold_storage_address(cold))
         if address is None:
@@ -92,7 +92,7 @@ class RayConnection:
         self._start_embedded_node()
 
     def _start_embedded_node(self) -> None:
-        system.start_ray("local")
+        system.connect_or_start_ray("local")
         self._embedded_node_join_info = system.ClusterFile(
             nodes.address(), ray_private.cluster_token(), (), python_prefix=sys.prefix
         )

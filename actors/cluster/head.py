@@ -24,7 +24,7 @@ from raylite.policies.system import RAY_NAMESPACE
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 _HEAD_DOWN_ADVICE: Final = "Check that Ray's head node is running, then try again."
 
 
@@ -100,7 +100,7 @@ def _probe_head() -> None:
 head_monitor: Final = HeadNodeMonitor(_probe_head)
 
 
-async def run_head_request(work: Callable[..., T], *arguments: object) -> T:
+async def run_head_request(work: Callable[..., ResultT], *arguments: object) -> ResultT:
     """Call a blocking function that contacts Ray's head node on a thread, and return its result.
 
     Raise `Unreachable` if the head does not respond.

@@ -52,7 +52,7 @@ from raylite.policies.system import (
     replica_name,
 )
 
-T = TypeVar("T")
+ActorT = TypeVar("ActorT")
 
 
 class RayCluster:
@@ -63,12 +63,12 @@ class RayCluster:
 
     def actor_proxy(
         self,
-        kind: Callable[..., T],
+        kind: Callable[..., ActorT],
         name: str,
         *,
         host: str = "",
         seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
-    ) -> T:
+    ) -> ActorT:
         """Return a typed proxy for an actor, or for a primary or replica that runs in `host`."""
         return make_actor_proxy(kind, route_calls_through_host(self._call_actor, host), name, seconds)
 

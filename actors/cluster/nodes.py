@@ -47,7 +47,7 @@ ZONE_LABEL = "ray.io/availability-zone"
 NODE_ID_LABEL = "ray.io/node-id"
 MARKET_TYPE_LABEL = "ray.io/market-type"
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
-_HEAD_RESOURCE = "node:__internal_head__"
+_HEAD_NODE_RESOURCE_NAME = "node:__internal_head__"
 _ACCELERATOR_RESOURCES = ("GPU", "TPU", "neuron_cores", "HPU", "NPU")
 _REGISTRY_START_ARGS_DECODER = msgspec.msgpack.Decoder(RegistryStartArguments)
 """Decodes the registry actor's start arguments, which are stored in the GCS.
@@ -61,14 +61,16 @@ _ROUTING_POLICY_KEY = b"routing-policy"
 _RAYLITE_VERSION_KEY = b"version"
 _INCOMPATIBLE_NODE_KEY_PREFIX = b"incompatible-node:"
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 def live_nodes() -> list[Node]:
     """Return the nodes that Ray regards as alive."""
     alive: list[dict[str, Any]] = [one for one in ray.nodes() if one["Alive"]]
     draining = {*ray_private.draining_nodes(), *drain_requests.nodes_with_drain_request()}
-    workers = frozenset(one["NodeID"] for one in alive if _HEAD_RESOURCE not in one.get("Resources", {}))
+    workers = frozenset(
+        one["NodeID"] for one in alive if _HEAD_NODE_RESOURCE_NAME not in one.get("Resources", {})
+    )
     return [node_from_ray_record(one, draining, _autoscaled_nodes(workers)) for one in alive]
 
 
@@ -95,7 +97,7 @@ def node_from_ray_record(
         labels.get(ZONE_LABEL, ""),
         address=record.get("NodeManagerAddress", ""),
         storage_label=None if storage is None else storage.lower() == "true",
-        head=_HEAD_RESOURCE in resources,
+        head=_HEAD_NODE_RESOURCE_NAME in resources,
         spot=labels.get(MARKET_TYPE_LABEL, "").lower() in ("spot", "preemptible"),
         gpu=ACCELERATOR_LABEL in labels or any(resources.get(name) for name in _ACCELERATOR_RESOURCES),
         autoscaled=node in autoscaled,
@@ -194,11 +196,11 @@ def _store_local_metadata(
 
 def run_on_nodes(
     nodes: Sequence[Node],
-    work: Callable[[], T],
+    work: Callable[[], ResultT],
     failed: dict[str, str] | None = None,
     *,
     fatal: tuple[type[Error], ...] = (),
-) -> dict[str, T]:
+) -> dict[str, ResultT]:
     """Run `work` in a Ray task on each node, and return the results by node id. Blocks.
 
     The result omits the nodes that do not respond in time. If `work` fails on a node, the reason is added to `failed`,
@@ -217,7 +219,7 @@ def run_on_nodes(
     done, late = ray.wait(list(calls), num_returns=len(calls), timeout=limits.NODE_DISK_SCAN_TIMEOUT_SECONDS)
     for call in late:
         ray.cancel(call, force=True)
-    found: dict[str, T] = {}
+    found: dict[str, ResultT] = {}
     for call in done:
         node = calls[call].id
         try:

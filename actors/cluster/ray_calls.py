@@ -29,7 +29,7 @@ ray: Any = _ray  # Ray leaves parts of its API untyped
 
 _handle_lookup_executor: Final = DaemonExecutor(8, "raylite-lookup")
 """Threads that look up actor handles. A lookup blocks while Ray's head is down, and must not starve other work."""
-_registry_hang_checks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]]] = {}
+_registry_hang_check_tasks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]]] = {}
 """The running tasks that check whether the registry actor hangs, by event loop and actor handle."""
 
 
@@ -112,10 +112,10 @@ def _get_or_start_registry_hang_check(registry: Any) -> asyncio.Task[bool]:
     All waiting calls share the task. It outlives them, because a replacement must not stop midway.
     """
     key = asyncio.get_running_loop(), registry
-    if key not in _registry_hang_checks:
-        _registry_hang_checks[key] = asyncio.create_task(_try_replace_hung_registry(registry))
-        _registry_hang_checks[key].add_done_callback(lambda _: _registry_hang_checks.pop(key))
-    return _registry_hang_checks[key]
+    if key not in _registry_hang_check_tasks:
+        _registry_hang_check_tasks[key] = asyncio.create_task(_try_replace_hung_registry(registry))
+        _registry_hang_check_tasks[key].add_done_callback(lambda _: _registry_hang_check_tasks.pop(key))
+    return _registry_hang_check_tasks[key]
 
 
 async def _try_replace_hung_registry(registry: Any) -> bool:

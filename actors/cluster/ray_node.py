@@ -14,10 +14,10 @@ from pathlib import Path
 from raylite.actors.cluster import ray_private
 from raylite.policies.errors import ParameterError
 
-LOOPBACK = "127.0.0.1"
+LOOPBACK_IP = "127.0.0.1"
 NODE_IP_ENV_VAR = "RAYLITE_NODE_IP"
 _MULTI_NODE_ENV_VAR = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # despite its name, Ray reads it on Linux too
-_LOOPBACK_ALIAS = "127.0.0.01"
+_LOOPBACK_IP_ALIAS = "127.0.0.01"
 RAY_COMMAND = (sys.executable, "-c", f"from {__name__} import main; main()")
 """The command line that runs Ray's CLI with raylite's changes to the dashboard's and the raylet's commands."""
 
@@ -28,7 +28,7 @@ def node_ip() -> str:
     Raises:
         ParameterError: The variable does not hold an IPv4 address of this machine.
     """
-    given = os.environ.get(NODE_IP_ENV_VAR) or LOOPBACK
+    given = os.environ.get(NODE_IP_ENV_VAR) or LOOPBACK_IP
     if not _is_own_address(given):
         raise ParameterError(
             f"{NODE_IP_ENV_VAR}={given} is not an IPv4 address of this machine",
@@ -53,7 +53,7 @@ def node_environment(ip: str) -> dict[str, str]:
 
     Without them, Ray replaces a loopback address with the machine's external address.
     """
-    return {_MULTI_NODE_ENV_VAR: "0" if ip == LOOPBACK else "1"}
+    return {_MULTI_NODE_ENV_VAR: "0" if ip == LOOPBACK_IP else "1"}
 
 
 @contextmanager
@@ -65,7 +65,7 @@ def make_ray_accept_node_ip(ip: str) -> Generator[None]:
     variable = os.environ.get(_MULTI_NODE_ENV_VAR)
     os.environ.update(node_environment(ip))
     try:
-        with ray_private.override_ray_constant("ENABLE_RAY_CLUSTER", ip != LOOPBACK):
+        with ray_private.override_ray_constant("ENABLE_RAY_CLUSTER", ip != LOOPBACK_IP):
             yield
     finally:
         if variable is None:
@@ -81,12 +81,12 @@ def with_loopback_alias(address: str) -> str:
     node does not listen. It leaves "127.0.0.01" alone, which is the same address and needs no DNS query.
     """
     host, _, port = address.rpartition(":")
-    return f"{_LOOPBACK_ALIAS}:{port}" if host in (LOOPBACK, "localhost") else address
+    return f"{_LOOPBACK_IP_ALIAS}:{port}" if host in (LOOPBACK_IP, "localhost") else address
 
 
 def is_loopback_alias(address: str) -> bool:
     """Return whether an address has the loopback spelling "127.0.0.01", which `with_loopback_alias` produces."""
-    return address.rpartition(":")[0] == _LOOPBACK_ALIAS
+    return address.rpartition(":")[0] == _LOOPBACK_IP_ALIAS
 
 
 def _without_usage_stats(command: list[str]) -> list[str]:
@@ -104,7 +104,7 @@ def _with_loopback_alias_gcs_address(command: list[str]) -> list[str]:
     """
     if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
         return command  # certificates name the usual spelling
-    usual, alias = (f"--gcs-address={host}:" for host in (LOOPBACK, _LOOPBACK_ALIAS))
+    usual, alias = (f"--gcs-address={host}:" for host in (LOOPBACK_IP, _LOOPBACK_IP_ALIAS))
     return [part.replace(usual, alias) for part in command]
 
 

@@ -21,7 +21,7 @@ from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
 from raylite.policies.system import RAY_NAMESPACE
 
-_NAMESPACE: Final = RAY_NAMESPACE.encode()
+_GCS_KV_NAMESPACE: Final = RAY_NAMESPACE.encode()
 _SHARED_TASK_DEFINITION_UUID: Final = UUID(int=0)
 
 
@@ -44,7 +44,7 @@ def _import_private_ray_module(name: str) -> Any:
 def kv_get(key: bytes) -> bytes | None:
     """Return the value of a key in raylite's namespace of the GCS key-value store, or None."""
     value: bytes | None = _import_private_ray_module("ray.experimental.internal_kv")._internal_kv_get(
-        key, namespace=_NAMESPACE
+        key, namespace=_GCS_KV_NAMESPACE
     )
     return value
 
@@ -52,14 +52,16 @@ def kv_get(key: bytes) -> bytes | None:
 def kv_put(key: bytes, value: bytes) -> None:
     """Set the value of a key in raylite's namespace of the GCS key-value store."""
     _import_private_ray_module("ray.experimental.internal_kv")._internal_kv_put(
-        key, value, overwrite=True, namespace=_NAMESPACE
+        key, value, overwrite=True, namespace=_GCS_KV_NAMESPACE
     )
 
 
 def kv_delete(key: bytes) -> bool:
     """Delete a key in raylite's namespace, and return whether the key existed."""
     return bool(
-        _import_private_ray_module("ray.experimental.internal_kv")._internal_kv_del(key, namespace=_NAMESPACE)
+        _import_private_ray_module("ray.experimental.internal_kv")._internal_kv_del(
+            key, namespace=_GCS_KV_NAMESPACE
+        )
     )
 
 
@@ -67,7 +69,7 @@ def kv_keys(prefix: bytes) -> list[bytes]:
     """Return the keys in raylite's namespace that start with `prefix`."""
     return list(
         _import_private_ray_module("ray.experimental.internal_kv")._internal_kv_list(
-            prefix, namespace=_NAMESPACE
+            prefix, namespace=_GCS_KV_NAMESPACE
         )
     )
 
@@ -195,14 +197,14 @@ def is_ray_client() -> bool:
     return client is not None and bool(client.ray.is_connected())
 
 
-def reread_settings() -> None:
+def reread_ray_env_settings() -> None:
     """Make Ray read its `RAY_*` settings from the environment again. Call this only before `ray.init`."""
     _import_private_ray_module("ray._raylet").Config.initialize("")
 
 
 def reread_auth_token() -> None:
     """Make Ray read its authentication mode and token from the environment again."""
-    reread_settings()
+    reread_ray_env_settings()
     _import_private_ray_module("ray._raylet").AuthenticationTokenLoader.instance().reset_cache()
 
 

@@ -192,7 +192,7 @@ class Restarter:
     ) -> None:
         self._on_restart, self._backend = report, actors
         self._watched_processes: dict[bytes, _WatchedProcess] = {}
-        self._failure_counts: dict[str, int] = {}
+        self._failure_counts_by_actor: dict[str, int] = {}
 
     def run(self) -> NoReturn:
         """Watch for dead actors and restart them, forever. Blocks while Ray's head node is down."""
@@ -211,7 +211,9 @@ class Restarter:
             key: self._watched_processes[key] for key in keys if key in self._watched_processes
         }
         names = {_parse_actor_recipe_gcs_key(key)[0] for key in keys}
-        self._failure_counts = {name: count for name, count in self._failure_counts.items() if name in names}
+        self._failure_counts_by_actor = {
+            name: count for name, count in self._failure_counts_by_actor.items() if name in names
+        }
         for key in keys:
             if key not in self._watched_processes:
                 name, actor_id = _parse_actor_recipe_gcs_key(key)
@@ -232,8 +234,8 @@ class Restarter:
 
     def _count_failure(self, name: str, *, is_first: bool) -> float:
         """Count a failure of an actor, and return the delay of its restart in seconds."""
-        earlier = 0 if is_first else self._failure_counts.get(name, 0)
-        self._failure_counts[name] = earlier + 1
+        earlier = 0 if is_first else self._failure_counts_by_actor.get(name, 0)
+        self._failure_counts_by_actor[name] = earlier + 1
         return (
             RESTART_BACKOFF.delay_seconds(earlier - 1, machine.current_machine.random()) if earlier else 0.0
         )

@@ -25,7 +25,7 @@ from raylite.policies.placement.storage_nodes import (
     ExtraFollowerNodeRequest,
     JournalScanScope,
     nodes_for_new_followers,
-    updated_node_goal,
+    updated_storage_node_goal,
     usable_nodes,
 )
 from raylite.policies.system import (
@@ -122,7 +122,7 @@ def assign_followers_at_startup(
     if not sites:
         raise no_usable_node_error()
     held = {site.node for site in sites}
-    goal = updated_node_goal(nodes, held)
+    goal = updated_storage_node_goal(nodes, held)
     absent = max(0, FOLLOWERS - len(sites))  # nodes with empty disks may replace their nodes later
     return sites, msgspec.structs.replace(goal, count=goal.count + absent)
 
@@ -294,7 +294,7 @@ def scan_disks_and_start_followers(
     names = {site.follower for site in placed}
     everybody = (*placed, *(site for site in sites if site.follower not in names))
     nodes.store_follower_locations(
-        everybody, updated_node_goal(alive, {site.node for site in everybody}, goal)
+        everybody, updated_storage_node_goal(alive, {site.node for site in everybody}, goal)
     )
 
     # A node that raylite does not need is no problem, unless it may have a missing journal.

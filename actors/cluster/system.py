@@ -53,7 +53,7 @@ from raylite.policies.system import (
 )
 from raylite.policies.versions import PROTOCOL
 
-OBJECT_STORE_BYTES = 80_000_000
+RAY_OBJECT_STORE_BYTES = 80_000_000
 _CHECK_NODES_ADVICE = "Check that every node is running and can write to its data directory, then try again."
 RAY_NODE_ENVIRONMENT_VARIABLES = {
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -174,12 +174,12 @@ def check_not_ray_client(address: str = "") -> None:
         )
 
 
-def start_ray(address: str) -> None:
+def connect_or_start_ray(address: str) -> None:
     """Connect to the Ray cluster at `address`, or start a node if the address is "local". Raises `Unreachable`."""
     check_not_ray_client(address)
     for name, value in RAY_NODE_ENVIRONMENT_VARIABLES.items():
         os.environ.setdefault(name, value)
-    ray_private.reread_settings()
+    ray_private.reread_ray_env_settings()
     if address == "local":
         ip = ray_node.node_ip()
         with (
@@ -187,12 +187,12 @@ def start_ray(address: str) -> None:
             ray_node.patch_ray_process_commands(),
             uv_run.skip_environment_copy(),
         ):
-            _connect(address, {"object_store_memory": OBJECT_STORE_BYTES, "_node_ip_address": ip})
+            _connect(address, {"object_store_memory": RAY_OBJECT_STORE_BYTES, "_node_ip_address": ip})
     elif ray_node.is_loopback_alias(address) or _is_loopback_only(address):
         with ray_node.make_ray_accept_node_ip(
-            ray_node.LOOPBACK
+            ray_node.LOOPBACK_IP
         ):  # the usual spelling, which TLS certificates name
-            _connect(f"{ray_node.LOOPBACK}:{address.rpartition(':')[2]}", {})
+            _connect(f"{ray_node.LOOPBACK_IP}:{address.rpartition(':')[2]}", {})
     else:
         _connect(address, {})
 
@@ -250,7 +250,7 @@ def join(cluster: ClusterFile) -> None:
         os.environ["RAY_AUTH_TOKEN"] = cluster.token
         ray_private.reread_auth_token()
     with uv_run.skip_environment_copy() if cluster.python_prefix == sys.prefix else nullcontext():
-        start_ray(cluster.address)
+        connect_or_start_ray(cluster.address)
 
 
 def disconnect_from_ray() -> None:
@@ -327,7 +327,9 @@ def start_system(
     others = [] if virtual else [node for node in live if any(site.node == node.id for site in sites)]
     # Only the first start needs every disk.
     required = len(others) if members is None else (len(others) + 1) // 2
-    _store_metadata(others, directory, record, members, survey.next_follower_number(held, sites), required)
+    _store_system_metadata_on_nodes(
+        others, directory, record, members, survey.next_follower_number(held, sites), required
+    )
     job_environment.choose_runtime_env()
     preflight.check_node_ports_and_disks(
         [one for one in live if one.id in {site.node for site in sites}], settings
@@ -442,7 +444,7 @@ def read_data_directories(
     return [one for one in alive if one.id in held], held | {"": msgspec.structs.replace(own, journals=())}
 
 
-def _store_metadata(
+def _store_system_metadata_on_nodes(
     live: Sequence[Node],
     directory: DataDirectory,
     record: SystemRecord,
@@ -492,7 +494,7 @@ def _choose_first_registry_members(
         raise Unreachable("the registry", reason, _CHECK_NODES_ADVICE)
     members = Members(tuple(named))
     directory.store_first_registry_members(members)
-    _store_metadata(live, directory, record, members, 0, len(live))
+    _store_system_metadata_on_nodes(live, directory, record, members, 0, len(live))
     return members
 
 

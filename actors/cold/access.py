@@ -15,7 +15,7 @@ from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid, Overloaded, StorageFull, Unreachable
 from raylite.policies.system import Settings
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 _MAX_QUEUED_ARCHIVE_JOBS: Final = 4096
 """Limit on the cold storage jobs that wait in one `ArchiveWorker`. Only time travel queues more than a few."""
 
@@ -120,14 +120,14 @@ class ArchiveWorker:
         """Return 16 random hexadecimal digits that identify the upload of a snapshot."""
         return machine.token_hex(8)
 
-    async def run_in_thread(self, job: Callable[[], T]) -> T:
+    async def run_in_thread(self, job: Callable[[], ResultT]) -> ResultT:
         """Run `job` in a thread. Raise `Unreachable` if the access is fenced before the job's last request.
 
         A store can hang, so a cancelled caller does not wait for the thread. The job must therefore borrow no
         descriptor or connection. In the primary's directory it may use only a scratch folder with a random name.
         """
 
-        def checked() -> T:
+        def checked() -> ResultT:
             self._archive_access.check_not_fenced()
             try:
                 return job()

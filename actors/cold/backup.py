@@ -41,7 +41,7 @@ def copy_store(source: Store, target: Store, on_progress: CopyProgressCallback) 
             copied_bytes += copied
             on_progress(copied_bytes, size)
     for one in (
-        *source.list(marker.LATER_OWNER_MARKERS_FOLDER),
+        *source.list(marker.SUCCESSOR_OWNER_MARKERS_FOLDER),
         ObjectInfo(marker.FIRST_OWNER_MARKER_NAME, 0, 0.0),
     ):  # the first marker comes last, because a store without it has no owner
         _copy_object(source, target, one)

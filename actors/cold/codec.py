@@ -16,7 +16,7 @@ import zstandard
 from raylite.policies.errors import Corrupt
 from raylite.policies.versions import check_stored_version
 
-T = TypeVar("T")
+BodyT = TypeVar("BodyT")
 
 ENVELOPE_VERSION: Final = 1
 CHECKSUM_BYTES: Final = 16
@@ -58,8 +58,8 @@ def envelope_version(data: bytes) -> int:
 
 
 def decode_envelope(
-    magic: bytes, data: bytes, kind: type[T], where: str, max_version: int = ENVELOPE_VERSION
-) -> tuple[T, int]:
+    magic: bytes, data: bytes, kind: type[BodyT], where: str, max_version: int = ENVELOPE_VERSION
+) -> tuple[BodyT, int]:
     """Decode the envelope at the start of `data`, and return its body and the envelope's size.
 
     Raises `Corrupt` for any corruption, and `UnsupportedVersion` for an intact envelope with a version above
@@ -81,8 +81,8 @@ def decode_envelope(
 
 
 def decode_object(
-    magic: bytes, data: bytes, kind: type[T], where: str, max_version: int = ENVELOPE_VERSION
-) -> T:
+    magic: bytes, data: bytes, kind: type[BodyT], where: str, max_version: int = ENVELOPE_VERSION
+) -> BodyT:
     """Decode a stored object that consists of exactly one checksummed envelope, and return the envelope's body."""
     body, size = decode_envelope(magic, data, kind, where, max_version)
     if size != len(data):

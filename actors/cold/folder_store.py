@@ -33,7 +33,7 @@ from raylite.actors.platform.machine import token_hex, wall_seconds
 from raylite.policies.errors import ParameterError, Unreachable
 from raylite.policies.limits import COLD_TEMP_FILE_EXPIRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 PARTIAL_OBJECTS_FOLDER: Final = "tmp"
 _FSYNCED_FOLDER_CACHE_SIZE: Final = 4096
@@ -144,8 +144,8 @@ class FolderStore(StoreWithTimeouts):
                         status = entry.stat()
                         yield ObjectInfo(name, status.st_size, status.st_mtime)
 
-    def _call_with_timeout(self, call: Callable[[], T], seconds: float | None = None) -> T:
-        def with_marker_checks() -> T:
+    def _call_with_timeout(self, call: Callable[[], ResultT], seconds: float | None = None) -> ResultT:
+        def with_marker_checks() -> ResultT:
             self._check_owner_marker()
             found = call()
             self._check_owner_marker()

@@ -65,7 +65,7 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
         archive.store.put(names.fork_retention_pin_name(owner, fork_id), pin)
         # Without the pin, retention would delete objects that the fork needs.
         fetch_object(archive.store, names.fork_retention_pin_name(owner, fork_id))
-    _check_source_snapshot(archive, plan)
+    _check_source_snapshot_exists(archive, plan)
     if clock() > deadline:
         raise Unreachable(
             f"cold storage {archive.store.address}",
@@ -119,7 +119,7 @@ def _page_count_after_restore(archive: Archive, plan: RestorePlan) -> int:
     return plan.manifest.snapshot_state.page_count
 
 
-def _check_source_snapshot(archive: Archive, plan: RestorePlan) -> None:
+def _check_source_snapshot_exists(archive: Archive, plan: RestorePlan) -> None:
     """Raise `BookmarkError` if retention deleted the fork's source snapshot before the fork had pinned its objects."""
     try:
         read_manifest(archive.store, plan.manifest.snapshot_state.name)

@@ -23,8 +23,8 @@ from raylite.policies.errors import ForeignDirectory, NotAllowed, StorageFull, U
 from raylite.policies.versions import DATA_FORMAT_VERSION
 
 FIRST_OWNER_MARKER_NAME: Final = "system"
-LATER_OWNER_MARKERS_FOLDER: Final = "successors"
-_MAGIC: Final = b"RLCY"
+SUCCESSOR_OWNER_MARKERS_FOLDER: Final = "successors"
+_OWNER_MARKER_MAGIC: Final = b"RLCY"
 
 
 class OwnerMarker(msgspec.Struct, frozen=True, array_like=True):
@@ -107,18 +107,20 @@ def read_store_owner(store: Store) -> OwnerMarker:
 
 
 def _encode_marker(marker: OwnerMarker) -> bytes:
-    return encode_envelope(_MAGIC, marker, DATA_FORMAT_VERSION)
+    return encode_envelope(_OWNER_MARKER_MAGIC, marker, DATA_FORMAT_VERSION)
 
 
 def _read_current_marker(store: Store) -> _CurrentOwnerMarker | None:
-    successors = store.list(LATER_OWNER_MARKERS_FOLDER)
+    successors = store.list(SUCCESSOR_OWNER_MARKERS_FOLDER)
     name = successors[-1].name if successors else FIRST_OWNER_MARKER_NAME
     data = store.read(name)
     if data is None:
         return None
-    marker = decode_object(_MAGIC, data, OwnerMarker, f"{store.address}/{name}", DATA_FORMAT_VERSION)
+    marker = decode_object(
+        _OWNER_MARKER_MAGIC, data, OwnerMarker, f"{store.address}/{name}", DATA_FORMAT_VERSION
+    )
     return _CurrentOwnerMarker(
-        marker, envelope_version(data), f"{LATER_OWNER_MARKERS_FOLDER}/{len(successors) + 1:08x}"
+        marker, envelope_version(data), f"{SUCCESSOR_OWNER_MARKERS_FOLDER}/{len(successors) + 1:08x}"
     )
 
 

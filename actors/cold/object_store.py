@@ -45,7 +45,7 @@ from typing import Generic
 from raylite.actors.platform import machine
 from raylite.policies.limits import MAX_HUNG_OBJECT_STORE_CALLS
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 _STORE_CLOCK_PROBE_FOLDER: Final = "clock"
 _MAX_ERROR_MESSAGE_CHARACTERS: Final = 300
@@ -96,7 +96,7 @@ class StoreWithTimeouts(Store):
                 self.delete(one.name)
         return now
 
-    def _call_with_timeout(self, call: Callable[[], T], seconds: float | None = None) -> T:
+    def _call_with_timeout(self, call: Callable[[], ResultT], seconds: float | None = None) -> ResultT:
         try:
             return self._call_runner.run(call, seconds or self._timeout_seconds)
         except (
@@ -279,7 +279,7 @@ class TimeoutCallRunner:
         self._lock = threading.Lock()
         self._hanging_call_count = 0
 
-    def run(self, call: Callable[[], T], seconds: float) -> T:
+    def run(self, call: Callable[[], ResultT], seconds: float) -> ResultT:
         """Run `call` on a pooled thread, and return its result or raise its error.
 
         Raise `Unreachable` if it takes longer than `seconds`.
@@ -295,7 +295,7 @@ class TimeoutCallRunner:
             raise Unreachable(self._target_description, f"no response within {seconds:g} s")
         return running.result()
 
-    def _abandon_call(self, running: BackgroundCall[T]) -> bool:
+    def _abandon_call(self, running: BackgroundCall[ResultT]) -> bool:
         """Count a call that missed its deadline as hanging. Return False if it has just finished."""
         with self._lock:
             if running.done_event.is_set():
@@ -304,14 +304,14 @@ class TimeoutCallRunner:
             self._hanging_call_count += 1
             return True
 
-    def _on_call_ended(self, running: BackgroundCall[T]) -> None:
+    def _on_call_ended(self, running: BackgroundCall[ResultT]) -> None:
         with self._lock:
             running.done_event.set()
             if running.is_abandoned:
                 self._hanging_call_count -= 1
 
 
-def _mark_call_done(running: BackgroundCall[T]) -> None:
+def _mark_call_done(running: BackgroundCall[ResultT]) -> None:
     running.done_event.set()
 
 
@@ -321,7 +321,7 @@ def _start_daemon_thread(work: Callable[[], None]) -> None:
     )  # a daemon, so that a hanging store does not keep the process alive
 
 
-class BackgroundCall(Generic[T]):
+class BackgroundCall(Generic[ResultT]):
     """Runs a function in another thread, and holds its result or exception.
 
     The `start` argument supplies the thread. The `ended` callback runs after the function and must set
@@ -330,23 +330,23 @@ class BackgroundCall(Generic[T]):
 
     def __init__(
         self,
-        call: Callable[[], T],
-        ended: Callable[[BackgroundCall[T]], None] = _mark_call_done,
+        call: Callable[[], ResultT],
+        ended: Callable[[BackgroundCall[ResultT]], None] = _mark_call_done,
         start: Callable[[Callable[[], None]], object] = _start_daemon_thread,
     ) -> None:
         self.done_event = machine.current_machine.new_event()
         self.is_abandoned = False
         self._function, self._on_ended = call, ended
-        self._return_value_holder: list[T] = []
+        self._return_value_holder: list[ResultT] = []
         self._error: BaseException | None = None
         start(self._run)
 
-    def wait(self) -> T:
+    def wait(self) -> ResultT:
         """Wait for the call without a deadline, and return its result or raise its error."""
         self.done_event.wait()
         return self.result()
 
-    def result(self) -> T:
+    def result(self) -> ResultT:
         """Return the call's result or raise its error. `done_event` must be set."""
         if self._error is not None:
             raise self._error

@@ -216,19 +216,19 @@ def _ancestor_segment_ranges(tail: AncestorLogRange) -> Iterator[SegmentRange]:
         position = last
 
 
-S = TypeVar("S")
-T = TypeVar("T")
+ItemT = TypeVar("ItemT")
+ResultT = TypeVar("ResultT")
 
 
 def map_with_read_ahead(
-    job: Callable[[S], T], items: Iterable[S], width: int = RESTORE_PREFETCH_OBJECTS
-) -> Iterator[T]:
+    job: Callable[[ItemT], ResultT], items: Iterable[ItemT], width: int = RESTORE_PREFETCH_OBJECTS
+) -> Iterator[ResultT]:
     """Yield `job(item)` for each item in order, with up to `width` jobs running or finished in advance.
 
     A job that finds the store unreachable is retried for a while, because its failure would waste all earlier
     work.
     """
-    running: deque[BackgroundCall[T]] = deque()
+    running: deque[BackgroundCall[ResultT]] = deque()
     for item in items:
         running.append(BackgroundCall(partial(_call_with_retries, job, item)))
         if len(running) == width:
@@ -237,7 +237,7 @@ def map_with_read_ahead(
         yield running.popleft().wait()
 
 
-def _call_with_retries(job: Callable[[S], T], item: S) -> T:
+def _call_with_retries(job: Callable[[ItemT], ResultT], item: ItemT) -> ResultT:
     for attempt in range(_MAX_DOWNLOAD_RETRIES):
         try:
             return job(item)

@@ -26,12 +26,12 @@ from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.policies.errors import Corrupt, ParameterError
 from raylite.policies.limits import (
-    COLD_CLOCK_SKEW_SECONDS,
     COLD_RETENTION_SECONDS,
+    MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
     UNREFERENCED_OBJECT_GRACE_SECONDS,
 )
 
-Clock = Callable[[], float]
+UnixSecondsClock = Callable[[], float]
 
 
 class RetentionResult(msgspec.Struct, frozen=True):
@@ -62,7 +62,7 @@ class RetentionPass:
     def __init__(
         self,
         archive: Archive,
-        clock: Clock,
+        clock: UnixSecondsClock,
         seconds: float = COLD_RETENTION_SECONDS,
         checked: SnapshotName | None = None,
     ) -> None:
@@ -85,7 +85,7 @@ class RetentionPass:
         """
         now = self._store.now()
         skew = now - self._clock()
-        if abs(skew) > COLD_CLOCK_SKEW_SECONDS:
+        if abs(skew) > MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS:
             return RetentionResult(
                 failure_reason=f"the clock of cold storage {self._store.address} differs from this node's clock by "
                 f"{skew:+.0f} s. Expired history is not deleted until the clocks agree"
@@ -157,7 +157,7 @@ class RetentionPass:
         if needed is None:
             return RetentionResult(snapshots, oldest_kept_snapshot_name=kept_from)
         segments = self._delete_unneeded_objects(self._expired_segments(base, horizon), needed)
-        snapshot_chunks = self._delete_unneeded_objects(self._old_snapshot_chunks(now), needed)
+        snapshot_chunks = self._delete_unneeded_objects(self._snapshot_chunks_past_grace_period(now), needed)
         return RetentionResult(snapshots, segments, snapshot_chunks, kept_from)
 
     def _delete_unneeded_objects(self, objects: list[ObjectInfo], needed: set[str]) -> int:
@@ -179,7 +179,7 @@ class RetentionPass:
             one for name, one in listed if _is_before_position(name, floor) and one.modified_at <= horizon
         ]
 
-    def _old_snapshot_chunks(self, now: float) -> list[ObjectInfo]:
+    def _snapshot_chunks_past_grace_period(self, now: float) -> list[ObjectInfo]:
         listed = self._store.list(names.snapshot_chunk_folder(self._archive.database_id))
         return [one for one in listed if one.modified_at <= now - UNREFERENCED_OBJECT_GRACE_SECONDS]
 

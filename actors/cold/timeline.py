@@ -11,7 +11,7 @@ from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder
 from raylite.actors.cold.names import SnapshotName
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, ParameterError
-from raylite.policies.limits import FOLLOWER_CLOCK_SKEW_SECONDS
+from raylite.policies.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS
 
 
 class RestorableRange(msgspec.Struct, frozen=True):
@@ -34,7 +34,7 @@ def entry_at_time(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
     archive_state = _require_archive_state(archive)
     newest = archive_state.newest_restore_point
     is_now = (
-        time_us >= now_us - FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
+        time_us >= now_us - MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
     )  # the caller meant the present, a moment ago
     if time_us >= newest.time_us or (newest.time_us > now_us and is_now):
         archive_state.check_no_gap()

@@ -26,7 +26,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error, Unreachable
 from raylite.policies.limits import MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 _FAILURE_MESSAGE_PREFIX = "uploads to cold storage are failing: "
 _ARCHIVE_INSPECTION_TTL_SECONDS = 1.0
 """How long an inspection of the archive stays valid. An upload within this time does not list the archive."""
@@ -70,7 +70,7 @@ class UploadEnvironment(Protocol):
         """Return 16 random hexadecimal digits that identify the upload of a snapshot."""
         ...
 
-    async def run_in_thread(self, job: Callable[[], T]) -> T:
+    async def run_in_thread(self, job: Callable[[], ResultT]) -> ResultT:
         """Run a blocking job off the event loop, and return its result or raise its error."""
         ...
 

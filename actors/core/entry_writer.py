@@ -16,7 +16,7 @@ from raylite.actors.core.chunk import (
     encode_members,
 )
 from raylite.policies.bookmark import Bookmark, extend_log_digest
-from raylite.policies.limits import FOLLOWER_CLOCK_SKEW_SECONDS, MAX_LOG_CHUNK_BYTES
+from raylite.policies.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS, MAX_LOG_CHUNK_BYTES
 from raylite.policies.quorum import Members
 
 
@@ -143,7 +143,7 @@ class LogEntryWriter:
 
     def _next_timestamp_us(self) -> int:
         reading_us = self._read_clock_us()
-        was_set_back = reading_us < self._last_clock_reading_us - FOLLOWER_CLOCK_SKEW_SECONDS * 1e6 / 2
+        was_set_back = reading_us < self._last_clock_reading_us - MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6 / 2
         self._last_clock_reading_us = reading_us
         self._last_timestamp_us = reading_us if was_set_back else max(self._last_timestamp_us, reading_us)
         return self._last_timestamp_us

@@ -105,7 +105,7 @@ class FollowerLog:
         self.has_disk_space = True
         self.wall_clock_us = 0
         self._leader_omits_heartbeats = False
-        self._joined_at = started
+        self._last_join_request_at = started
         self._loaded_from_disk_at = started if recovered else None
 
     @property
@@ -149,7 +149,7 @@ class FollowerLog:
 
         The time counts from the expiry of the last lease or the arrival of the last `Join`, whichever is later.
         """
-        return now - max(self.promise_state.lease_expires_at, self._joined_at)
+        return now - max(self.promise_state.lease_expires_at, self._last_join_request_at)
 
     def receive(self, message: m.FollowerRequest, to: object, now: float) -> list[Effect]:
         """Handle a leader's message and return the effects. `to` identifies the request that the reply answers.
@@ -158,7 +158,7 @@ class FollowerLog:
         """
         match message:
             case m.Join():
-                self._joined_at = now
+                self._last_join_request_at = now
                 return [self._join_reply(to)]
             case m.InspectLog():
                 return [SendReply(to, self._status_reply(now))]
@@ -169,7 +169,7 @@ class FollowerLog:
             case m.Bootstrap():
                 return self._handle_bootstrap(message, to)
             case m.Promise():
-                return self._handle_promise(PendingPromiseRequest(message, to), now)
+                return self._handle_promise_request(PendingPromiseRequest(message, to), now)
             case m.Append():
                 return self._handle_append(message, to, now)
             case m.ReadChunks():
@@ -203,7 +203,7 @@ class FollowerLog:
         )
 
     @property
-    def has_deferred_promise(self) -> bool:
+    def has_deferred_promise_request(self) -> bool:
         """Whether a promise request is waiting for the lease to expire. Only then does `tick` have work to do."""
         return bool(self.promise_state.deferred_requests)
 
@@ -212,7 +212,7 @@ class FollowerLog:
         return [
             effect
             for request in self.promise_state.pop_due_requests(now)
-            for effect in self._answer_promise(request, now)
+            for effect in self._answer_promise_request(request, now)
         ]
 
     # Joining, bootstrapping and dropping
@@ -267,14 +267,14 @@ class FollowerLog:
 
     # Promises
 
-    def _handle_promise(self, request: PendingPromiseRequest, now: float) -> list[Effect]:
+    def _handle_promise_request(self, request: PendingPromiseRequest, now: float) -> list[Effect]:
         if request.message.epoch > self.promised_epoch and self.promise_state.defer_request_if_lease_held(
             request, now
         ):
             return []
-        return self._answer_promise(request, now)
+        return self._answer_promise_request(request, now)
 
-    def _answer_promise(self, request: PendingPromiseRequest, now: float) -> list[Effect]:
+    def _answer_promise_request(self, request: PendingPromiseRequest, now: float) -> list[Effect]:
         epoch, number = request.message.epoch, request.message.number
         if epoch <= self.promised_epoch:
             return [SendReply(request.reply_to, self._stale_epoch_reply(number))]

@@ -29,10 +29,10 @@ from raylite.policies.errors import (
 )
 from raylite.policies.quorum import majority
 
-T = TypeVar("T")
+WaiterT = TypeVar("WaiterT")
 
 
-class CommitWaitQueue(Generic[T]):
+class CommitWaitQueue(Generic[WaiterT]):
     """A queue of at most `bound` waiters, each waiting for a sequence number to be committed.
 
     Waiters are ordered by sequence number and then by arrival. Every waiter's number is above `committed_sequence`. A
@@ -44,12 +44,12 @@ class CommitWaitQueue(Generic[T]):
         self.committed_sequence = -1
         self.close_error: Error | None = None
         self._total_waiters_added = 0
-        self._waiter_heap: list[tuple[int, int, T]] = []
+        self._waiter_heap: list[tuple[int, int, WaiterT]] = []
 
     def __len__(self) -> int:
         return len(self._waiter_heap)
 
-    def enqueue_unless_committed(self, sequence: int, waiter: T) -> bool:
+    def enqueue_unless_committed(self, sequence: int, waiter: WaiterT) -> bool:
         """Return True if the entry `sequence` is already committed. Otherwise queue `waiter` and return False.
 
         Raises the error that closed the queue, or `Overloaded` if the queue is full. The query has already run at this
@@ -68,15 +68,15 @@ class CommitWaitQueue(Generic[T]):
         heapq.heappush(self._waiter_heap, (sequence, self._total_waiters_added, waiter))
         return False
 
-    def release_committed_waiters(self, sequence: int) -> list[T]:
+    def release_committed_waiters(self, sequence: int) -> list[WaiterT]:
         """Record that the log is committed up to `sequence`. Remove and return the released waiters, in order."""
         self.committed_sequence = max(self.committed_sequence, sequence)
-        released: list[T] = []
+        released: list[WaiterT] = []
         while self._waiter_heap and self._waiter_heap[0][0] <= self.committed_sequence:
             released.append(heapq.heappop(self._waiter_heap)[2])
         return released
 
-    def remove_matching_waiters(self, chosen: Callable[[T], bool]) -> list[T]:
+    def remove_matching_waiters(self, chosen: Callable[[WaiterT], bool]) -> list[WaiterT]:
         """Remove the waiters that match the predicate `chosen`, such as expired ones, and return them in order."""
         ordered = sorted(self._waiter_heap, key=lambda held: held[:2])
         dropped = [held[2] for held in ordered if chosen(held[2])]
@@ -85,7 +85,7 @@ class CommitWaitQueue(Generic[T]):
             self._waiter_heap = [held for held in ordered if not chosen(held[2])]
         return dropped
 
-    def close(self, error: Error) -> list[T]:
+    def close(self, error: Error) -> list[WaiterT]:
         """Close the queue and return all waiters in order.
 
         Later attempts to queue a waiter raise the `error` of the first call to this method.

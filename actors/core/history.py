@@ -72,7 +72,9 @@ class LogHistory:
             lost = "refers to a state that was lost when this database was rebuilt from cold storage"
             raise BookmarkError(
                 str(bookmark),
-                lost if self._was_entry_lost_in_rebuild(bookmark) else "is not in this database's history",
+                lost
+                if self._was_entry_lost_in_cold_recovery(bookmark)
+                else "is not in this database's history",
             )
 
     def contains(self, bookmark: Bookmark) -> bool:
@@ -94,10 +96,10 @@ class LogHistory:
         return (
             self.reaches_position(committed)
             and not self._matches_digest_or_epoch(committed)
-            and not self._was_entry_lost_in_rebuild(committed)
+            and not self._was_entry_lost_in_cold_recovery(committed)
         )
 
-    def _was_entry_lost_in_rebuild(self, bookmark: Bookmark) -> bool:
+    def _was_entry_lost_in_cold_recovery(self, bookmark: Bookmark) -> bool:
         """Return whether the entry was lost in a rebuild from cold storage, which leaves a gap in the epochs."""
         before = 0
         for epoch, first in self._epoch_table:

@@ -24,7 +24,7 @@ from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, AppendSender, Repli
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.actors.core.window import ChunkWindow
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.limits import FOLLOWER_CLOCK_SKEW_SECONDS
+from raylite.policies.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
 
 
@@ -40,7 +40,7 @@ class MembershipChange:
     Attributes:
         target_members: The new member set, while its new followers are catching up.
         _proposed_members: The membership whose entry has been requested but not yet written.
-        _uncommitted_entry_end_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is
+        _uncommitted_entry_end_chunk_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is
             committed.
         _awaits_first_commit_of_epoch: Nothing is committed in this epoch yet, so the only copy of the adopted log may
             be on a follower that is no longer a member.
@@ -51,7 +51,7 @@ class MembershipChange:
         self._voters, self._commit_index = voters, commit_index
         self.target_members: tuple[Member, ...] = ()
         self._proposed_members: Members | None = None
-        self._uncommitted_entry_end_ordinal = 0
+        self._uncommitted_entry_end_chunk_ordinal = 0
         self._awaits_first_commit_of_epoch = True
         self._has_members_entry_in_epoch = False
 
@@ -65,7 +65,9 @@ class MembershipChange:
     def in_progress(self) -> bool:
         """Whether a membership change may be unfinished or uncommitted, including one from an earlier leader."""
         changes = self.target_members or self._proposed_members or self._voters.members.incoming
-        return bool(changes or self._uncommitted_entry_end_ordinal or self._awaits_first_commit_of_epoch)
+        return bool(
+            changes or self._uncommitted_entry_end_chunk_ordinal or self._awaits_first_commit_of_epoch
+        )
 
     def start(self, following: tuple[Member, ...], now: float) -> list[ProposeMembers]:
         """Start a change to the member set `following`. New followers must first store every committed entry.
@@ -111,22 +113,22 @@ class MembershipChange:
         The entry ends at the chunk number `ordinal`.
         """
         self._has_members_entry_in_epoch = True
-        self._proposed_members, self._uncommitted_entry_end_ordinal = None, ordinal
+        self._proposed_members, self._uncommitted_entry_end_chunk_ordinal = None, ordinal
         self._voters.set_members(members, now)
 
     def on_commit_advanced(self) -> list[ProposeMembers]:
         """Take the next step of the membership change, if any, after the commit index has advanced."""
         following = self._voters.members.incoming
-        if self._uncommitted_entry_end_ordinal > self._commit_index.committed_chunk_ordinal:
+        if self._uncommitted_entry_end_chunk_ordinal > self._commit_index.committed_chunk_ordinal:
             return []
         if not (
-            self._uncommitted_entry_end_ordinal
+            self._uncommitted_entry_end_chunk_ordinal
             or self.target_members
             or following
             or self._awaits_first_commit_of_epoch
         ):
             return []
-        self._uncommitted_entry_end_ordinal, self._awaits_first_commit_of_epoch = 0, False
+        self._uncommitted_entry_end_chunk_ordinal, self._awaits_first_commit_of_epoch = 0, False
         if following:
             return self._propose_members(Members(following)) if self._proposed_members is None else []
         self._voters.drop_former_members(self.target_members)
@@ -195,7 +197,10 @@ class Leader:
         bounds: ReplicationFlowLimits = DEFAULT_FLOW_LIMITS,
     ) -> None:
         self.database, self.epoch = database, adopted.epoch
-        self.monotonic_to_unix_offset_us, self._is_clock_offset_from_appends = adopted.clock_offset_us, False
+        self.monotonic_to_unix_offset_us, self._is_clock_offset_from_append_replies = (
+            adopted.clock_offset_us,
+            False,
+        )
         self.is_fenced = self.has_follower_low_on_space = False
         self.chunk_window = ChunkWindow(adopted.tail)
         self.peers: dict[str, PeerProgress] = {}
@@ -395,10 +400,10 @@ class Leader:
         if middle is None or self.monotonic_to_unix_offset_us is None:
             return
         if (
-            not self._is_clock_offset_from_appends
-            or abs(middle - self.monotonic_to_unix_offset_us) > FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
+            not self._is_clock_offset_from_append_replies
+            or abs(middle - self.monotonic_to_unix_offset_us) > MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
         ):
-            self.monotonic_to_unix_offset_us, self._is_clock_offset_from_appends = middle, True
+            self.monotonic_to_unix_offset_us, self._is_clock_offset_from_append_replies = middle, True
 
     # Replies
 

@@ -48,7 +48,7 @@ class LogIndex:
         self.chunks: list[Chunk] = []
         self.record_locations: list[RecordLocation] = []
         self._chunks_in_complete_entries = self._compacted_chunk_count = 0
-        self._chunk_counts_by_digest: dict[bytes, int] = {base.digest: 0}
+        self._chunk_ordinal_after_digest: dict[bytes, int] = {base.digest: 0}
         self._membership_history: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
         self.epoch_table: list[tuple[int, int]] = list(epochs)
         for chunk in chunks:
@@ -89,7 +89,7 @@ class LogIndex:
 
     def count_chunks_through(self, position: Bookmark) -> int | None:
         """Return the number of chunks up to and including `position`, or None if it is not in this index."""
-        end = self._chunk_counts_by_digest.get(position.digest)
+        end = self._chunk_ordinal_after_digest.get(position.digest)
         return None if end is None else end - self._compacted_chunk_count
 
     def round_down_to_entry_end(self, count: int) -> int:
@@ -144,7 +144,7 @@ class LogIndex:
             )
         self.chunks.append(chunk)
         count = len(self.chunks)
-        self._chunk_counts_by_digest[position.digest] = count + self._compacted_chunk_count
+        self._chunk_ordinal_after_digest[position.digest] = count + self._compacted_chunk_count
         if chunk.is_last_in_entry:
             self._chunks_in_complete_entries = count
             if chunk.new_members is not None:
@@ -155,7 +155,7 @@ class LogIndex:
     def compact(self, count: int, base: LogBase) -> None:
         """Drop the first `count` chunks, which end at `base`."""
         for position in (self.base_position, *(chunk.position for chunk in self.chunks[: count - 1])):
-            del self._chunk_counts_by_digest[position.digest]
+            del self._chunk_ordinal_after_digest[position.digest]
         del self.chunks[:count], self.record_locations[:count]
         self._compacted_chunk_count += count
         self._chunks_in_complete_entries -= count
@@ -166,7 +166,7 @@ class LogIndex:
     def truncate(self, count: int) -> None:
         """Truncate the index to its first `count` chunks."""
         for chunk in self.chunks[count:]:
-            del self._chunk_counts_by_digest[chunk.position.digest]
+            del self._chunk_ordinal_after_digest[chunk.position.digest]
         del self.chunks[count:], self.record_locations[count:]
         self._chunks_in_complete_entries = self.round_down_to_entry_end(count)
         while self._membership_history and self._membership_history[-1][0] >= count:

@@ -7,8 +7,8 @@ from collections import deque
 
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import (
-    FOLLOWER_CLOCK_SKEW_SECONDS,
     HEARTBEAT_SECONDS,
+    MAX_FOLLOWER_CLOCK_SKEW_SECONDS,
     PEER_UNRESPONSIVE_SECONDS,
     RETRY_DELAY_SECONDS,
 )
@@ -207,7 +207,7 @@ class PeerProgress:
             self._inflight_bytes -= size
             if answered == number and lease_granted:
                 self.lease_started_at = max(self.lease_started_at, sent_at)
-            if answered == number and wall_us and now - sent_at < FOLLOWER_CLOCK_SKEW_SECONDS / 2:
+            if answered == number and wall_us and now - sent_at < MAX_FOLLOWER_CLOCK_SKEW_SECONDS / 2:
                 self.clock_offset_us = wall_us - int(sent_at * 1e6)
 
     def record_disk_full(self, now: float) -> None:

@@ -9,7 +9,7 @@ from raylite.actors.core.progress import PeerProgress, follower_peer_id
 from raylite.actors.core.window import ChunkWindow
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.quorum import Member, Members, agreed, is_quorum
+from raylite.policies.quorum import Member, Members, highest_value_reached_by_quorum, is_quorum
 
 
 class Voters:
@@ -57,7 +57,7 @@ class Voters:
     def lease_expires_at(self) -> float:
         """Return the lease's expiry time. Until then a quorum rejects any new primary, whatever its settings."""
         return (
-            agreed(self._quorum_sets(), self._lease_started_at)
+            highest_value_reached_by_quorum(self._quorum_sets(), self._lease_started_at)
             + MIN_LEASE_SECONDS
             - limits.LEASE_CLOCK_DRIFT_SECONDS
         )
@@ -80,7 +80,7 @@ class Voters:
 
         Returns None until a responsive quorum has reported its clocks.
         """
-        if not self._has_quorum_where(lambda peer: peer.clock_offset_us is not None, now):
+        if not self._has_responsive_quorum_where(lambda peer: peer.clock_offset_us is not None, now):
             return None
         answering = [peer for peer in self._followers.values() if peer.is_responsive(now)]
         clocks = sorted(peer.clock_offset_us for peer in answering if peer.clock_offset_us is not None)
@@ -88,15 +88,15 @@ class Voters:
 
     def has_responsive_quorum(self, now: float) -> bool:
         """Return whether a quorum has replied recently."""
-        return self._has_quorum_where(lambda peer: True, now)
+        return self._has_responsive_quorum_where(lambda peer: True, now)
 
     def has_quorum_with_disk_space(self, now: float) -> bool:
         """Return whether a responsive quorum has enough disk space for new writes."""
-        return self._has_quorum_where(lambda peer: not peer.has_low_disk_space, now)
+        return self._has_responsive_quorum_where(lambda peer: not peer.has_low_disk_space, now)
 
     def can_quorum_append(self, now: float) -> bool:
         """Return whether a responsive quorum still accepts appends."""
-        return self._has_quorum_where(lambda peer: not peer.is_disk_full, now)
+        return self._has_responsive_quorum_where(lambda peer: not peer.is_disk_full, now)
 
     @property
     def followers_low_on_space(self) -> list[str]:
@@ -107,7 +107,7 @@ class Voters:
             if self._followers[member].has_low_disk_space
         )
 
-    def _has_quorum_where(self, fits: Callable[[PeerProgress], bool], now: float) -> bool:
+    def _has_responsive_quorum_where(self, fits: Callable[[PeerProgress], bool], now: float) -> bool:
         chosen = [
             member for member, peer in self._followers.items() if peer.is_responsive(now) and fits(peer)
         ]
@@ -142,7 +142,7 @@ class CommitIndex:
         """Recompute the commit position from the followers' acknowledgements. Return whether it advanced."""
         former, ordinal = (
             self.quorum_acked_chunk_ordinal,
-            int(agreed(self._voters.members, self._voters.acked_chunk_ordinal)),
+            int(highest_value_reached_by_quorum(self._voters.members, self._voters.acked_chunk_ordinal)),
         )
         if ordinal <= former:
             return False

@@ -25,7 +25,7 @@ class TruncateChunks(msgspec.Struct, frozen=True):
     position: Bookmark
 
 
-class Publish(msgspec.Struct, frozen=True):
+class PublishToReaders(msgspec.Struct, frozen=True):
     """An effect: make the log entries up to `position` visible to the replica's readers.
 
     `commit_time_us` is the leader's wall clock at the commit, or 0.
@@ -35,7 +35,7 @@ class Publish(msgspec.Struct, frozen=True):
     commit_time_us: int
 
 
-class Rebuild(msgspec.Struct, frozen=True):
+class RebuildReplica(msgspec.Struct, frozen=True):
     """An effect: rebuild the replica from an empty file, as its readers saw an entry that the leader's log lacks."""
 
     reason: str
@@ -47,7 +47,7 @@ class ReplyToLeader(msgspec.Struct, frozen=True):
     message: m.FollowerReply
 
 
-Effect = WriteChunks | TruncateChunks | Publish | Rebuild | ReplyToLeader
+Effect = WriteChunks | TruncateChunks | PublishToReaders | RebuildReplica | ReplyToLeader
 
 
 class ReplicaLog:
@@ -103,7 +103,7 @@ class ReplicaLog:
             return []
         self.epoch = message.epoch
         return [
-            Rebuild(
+            RebuildReplica(
                 f"the primary of epoch {message.epoch} does not have this replica's "
                 f"last log entry, {self.reader_visible_position}"
             )
@@ -164,7 +164,7 @@ class ReplicaLog:
                 self.log_history.record_entry(chunk.position)
         self.reader_visible_position = self.unpublished_chunks[count - 1].position
         del self.unpublished_chunks[:count]
-        return [Publish(self.reader_visible_position, message.commit_time_us)]
+        return [PublishToReaders(self.reader_visible_position, message.commit_time_us)]
 
     def _count_committed_chunks(self, committed: Bookmark) -> int:
         """Return the number of unpublished chunks up to the entry `committed`, or 0 if that entry is not among them."""

@@ -40,7 +40,7 @@ class ReplicationFlowLimits(msgspec.Struct, frozen=True):
 
     chunk_window_bytes: int = limits.IN_MEMORY_LOG_BYTES
     max_append_bytes: int = limits.MAX_APPEND_MESSAGE_BYTES
-    max_inflight_bytes: int = limits.PEER_INFLIGHT_BYTES
+    max_inflight_bytes: int = limits.MAX_INFLIGHT_BYTES_PER_PEER
     max_chunks_withheld_from_replicas: int = limits.REPLICA_EARLY_SEND_THRESHOLD_CHUNKS
 
 

@@ -52,7 +52,7 @@ class _AbsentMemberWaitStage(enum.Enum):
     """
 
     WAITING_FOR_MEMBERS = enum.auto()
-    WAITING_FOR_REQUIRED_ENTRY = enum.auto()
+    WAITING_FOR_ADOPTABLE_LOG = enum.auto()
     FINISHED = enum.auto()
 
 
@@ -293,10 +293,10 @@ class Takeover:
                 if now >= self._member_wait_deadline and not self.awaits_min_adoptable_position:
                     # Ask again: the evidence may come from a primary that took over after these promises.
                     self._absent_member_wait_stage, self._highest_seen_epoch = (
-                        _AbsentMemberWaitStage.WAITING_FOR_REQUIRED_ENTRY,
+                        _AbsentMemberWaitStage.WAITING_FOR_ADOPTABLE_LOG,
                         self.epoch,
                     )
-            case _AbsentMemberWaitStage.WAITING_FOR_REQUIRED_ENTRY:
+            case _AbsentMemberWaitStage.WAITING_FOR_ADOPTABLE_LOG:
                 if not self.is_blocked_on_absent_members:
                     # A restored follower has forgotten its promises, so this epoch may have been used before. A gap
                     # lets the table of epochs tell the histories apart. It is random, as a lost history may have one.

@@ -40,7 +40,7 @@ class ChunkWindow:
         """Return the chunk with this ordinal."""
         return self._chunks[ordinal - self.first_ordinal]
 
-    def run(self, first: int, end: int) -> Sequence[Chunk]:
+    def chunks_in_range(self, first: int, end: int) -> Sequence[Chunk]:
         """Return the chunks with ordinals `first` to `end - 1`."""
         return [self._chunks[ordinal - self.first_ordinal] for ordinal in range(first, end)]
 

@@ -28,7 +28,7 @@ from raylite.actors.storage.directory import (
     remove_database_directories,
 )
 from raylite.actors.storage.files import FileSystem
-from raylite.actors.storage.mounts import format_network_warning, network_file_system_type
+from raylite.actors.storage.mounts import network_file_system_type, network_file_system_warning
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.stream.handshake import Endpoint
@@ -220,7 +220,7 @@ class Follower(ActorService):
                 self._journal_directory
             ):  # this node may have joined after the startup check
                 log.write_event(
-                    log.Event("problem", format_network_warning(str(self.data_subdirectory("")), kind))
+                    log.Event("problem", network_file_system_warning(str(self.data_subdirectory("")), kind))
                 )
             return journal
 

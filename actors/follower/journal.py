@@ -219,7 +219,7 @@ class Journal:
                 self._current_segment.append([SYNC_MARK_RECORD])
                 self._current_segment.sync()
 
-    def prepare(self) -> None:
+    def preallocate_segment_if_needed(self) -> None:
         """Preallocate the next segment if the current one is nearly full. Otherwise this is cheap.
 
         `has_space` tells whether the allocation succeeded. After a failure, every call tries again.

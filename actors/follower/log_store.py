@@ -239,7 +239,7 @@ class LogStore:
                 self._apply_effects(log, log.receive(payload, reply, boottime()))
                 if isinstance(payload, m.Append) and not payload.on_demand:
                     self._logs_expecting_heartbeats[log.database] = log
-                elif isinstance(payload, m.Promise) and log.has_deferred_promise:
+                elif isinstance(payload, m.Promise) and log.has_deferred_promise_request:
                     self._databases_with_deferred_promise.add(log.database)
         except StorageFull as error:
             self.disk_full_error = error
@@ -265,7 +265,7 @@ class LogStore:
                 self.journal.reserve_space(MAX_WRITE_BYTES_ON_FULL_DISK)
                 log.wall_clock_us = wall_us()
                 self._apply_effects(log, log.tick(now))
-            if not log.has_deferred_promise:
+            if not log.has_deferred_promise_request:
                 self._databases_with_deferred_promise.discard(database)
         if not self._has_written_since_tick:
             self.journal.write_sync_mark()
@@ -282,7 +282,7 @@ class LogStore:
                 if log.log_index.record_locations
             }
         if self.journal.has_space or now >= self._next_preallocation_at:
-            self.journal.prepare()
+            self.journal.preallocate_segment_if_needed()
             self._next_preallocation_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
             self.disk_full_error = None if self.journal.has_space else self.disk_full_error
         if self._may_have_deletable_segments and now >= self._next_segment_deletion_at:

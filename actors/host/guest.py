@@ -16,7 +16,7 @@ from raylite.actors.service.service import ActorService
 from raylite.policies.hosting import GuestConfig, guest_name
 from raylite.policies.system import PrimaryConfig
 
-GuestService = Primary | Replica
+PrimaryOrReplica = Primary | Replica
 
 
 class GuestState(enum.IntEnum):
@@ -50,7 +50,7 @@ class Guest:
             failures,
         )
         self.state = GuestState.WAITING_TO_START
-        self.service: GuestService | None = None
+        self.service: PrimaryOrReplica | None = None
         self.started_at = 0.0
         self.started_or_stopped_event, self.stopped_event = asyncio.Event(), asyncio.Event()
 
@@ -59,7 +59,7 @@ class Guest:
         host: ActorService,
         hosting: ProcessContext,
         ended: Callable[[Guest, BaseException | None], None],
-    ) -> GuestService:
+    ) -> PrimaryOrReplica:
         """Create and start the primary or replica. `ended` is called if it crashes, or exits because it was fenced."""
         environment = GuestEnvironment(host.environment, lambda error: ended(self, error))
         if isinstance(self.config, PrimaryConfig):

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from raylite.actors.host.guest import Guest, GuestService, GuestState
+from raylite.actors.host.guest import Guest, GuestState, PrimaryOrReplica
 from raylite.actors.hosting import ProcessContext
 from raylite.actors.platform import log, machine
 from raylite.actors.platform.machine import boottime
@@ -60,7 +60,7 @@ class GuestSupervisor:
         self._assigned_guests: dict[str, Guest] = {}
         self._stopping_guests: dict[str, Guest] = {}
         self._closed_guest_assignment_versions: OrderedDict[str, int] = OrderedDict()
-        self._max_ignored_assignment_version = 0
+        self._ignore_assignments_through_version = 0
         self._on_demand_start_queue: dict[Guest, None] = {}
         self._background_start_queue: dict[Guest, None] = {}
         self._opening_guests: set[Guest] = set()
@@ -73,13 +73,13 @@ class GuestSupervisor:
     def __len__(self) -> int:
         return len(self._assigned_guests)
 
-    def running_guests(self) -> Iterator[GuestService]:
+    def running_guests(self) -> Iterator[PrimaryOrReplica]:
         """Yield the `Primary` or `Replica` object of each running guest."""
         for guest in [*self._assigned_guests.values()]:
             if guest.state is GuestState.RUNNING and guest.service is not None:
                 yield guest.service
 
-    def find_running_guest(self, name: str) -> GuestService | None:
+    def find_running_guest(self, name: str) -> PrimaryOrReplica | None:
         """Return the named primary or replica if it is running. If it is queued to start, give it priority."""
         guest = self._assigned_guests.get(name)
         if guest is not None and guest.state is GuestState.WAITING_TO_START:
@@ -88,7 +88,7 @@ class GuestSupervisor:
             self._start_waiting_guests()
         return guest.service if guest is not None and guest.state is GuestState.RUNNING else None
 
-    async def wait_for_running_guest(self, name: str) -> GuestService | None:
+    async def wait_for_running_guest(self, name: str) -> PrimaryOrReplica | None:
         """Return the named primary or replica, or None.
 
         Wait up to `ACTOR_CALL_TIMEOUT_SECONDS` if it has not started yet.
@@ -104,7 +104,7 @@ class GuestSupervisor:
 
     async def apply_assignments(self, change: HostAssignments) -> None:
         """Apply the registry's assignments, and wait for closed guests to stop. Raise `Unreachable` if one is stuck."""
-        if change.version > self._max_ignored_assignment_version:
+        if change.version > self._ignore_assignments_through_version:
             self._open_and_close_guests(change)
         elif not change.is_complete_list:  # the change may be missing here if only its record was dropped
             self._request_registry_sync()
@@ -127,7 +127,7 @@ class GuestSupervisor:
             if self._is_newer_assignment(name, change.version):
                 self._assign_guest(name, config, change)
         if change.is_complete_list:
-            self._max_ignored_assignment_version = change.version
+            self._ignore_assignments_through_version = change.version
             if change.full_list_request_id == self.pending_registry_sync_id:
                 self.pending_registry_sync_id = 0
         self._start_waiting_guests()
@@ -144,8 +144,8 @@ class GuestSupervisor:
         self._closed_guest_assignment_versions[name] = version
         self._closed_guest_assignment_versions.move_to_end(name)
         if len(self._closed_guest_assignment_versions) > MAX_CLOSED_GUEST_RECORDS:
-            self._max_ignored_assignment_version = max(
-                self._max_ignored_assignment_version,
+            self._ignore_assignments_through_version = max(
+                self._ignore_assignments_through_version,
                 self._closed_guest_assignment_versions.popitem(last=False)[1],
             )
 
@@ -213,7 +213,7 @@ class GuestSupervisor:
             )
         )
 
-    async def _wait_until_guest_is_open(self, guest: Guest, service: GuestService) -> None:
+    async def _wait_until_guest_is_open(self, guest: Guest, service: PrimaryOrReplica) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(GUEST_START_SLOT_TIMEOUT_SECONDS):
                 await service.up()
@@ -282,7 +282,7 @@ class GuestSupervisor:
 
     def fence(self) -> None:
         """Fence every guest, and ignore all further assignments."""
-        self._max_ignored_assignment_version = 1 << 62
+        self._ignore_assignments_through_version = 1 << 62
         for name in [*self._assigned_guests]:
             self._stop_guest(self._assigned_guests.pop(name))
 

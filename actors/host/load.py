@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable
 from operator import itemgetter
 from typing import Final
 
-from raylite.actors.host.guest import GuestService
+from raylite.actors.host.guest import PrimaryOrReplica
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.hosting import GuestBookmarks
@@ -28,11 +28,11 @@ class LoadSampler:
 
     def __init__(self) -> None:
         self._last_sampled_at = boottime()
-        self._query_counts: dict[str, int] = {}
+        self._query_counts_at_last_sample: dict[str, int] = {}
         self._busiest_guests: GuestRanking = ()
 
     def sample(
-        self, services: Iterable[GuestService], kept: Container[str]
+        self, services: Iterable[PrimaryOrReplica], kept: Container[str]
     ) -> tuple[GuestRanking, GuestRanking]:
         """Return two rankings: the longest idle guests, except those in `kept`, and the busiest guests."""
         running = [*services]
@@ -43,13 +43,13 @@ class LoadSampler:
         )
         seconds_passed = boottime() - self._last_sampled_at
         if seconds_passed >= _MIN_QUERY_RATE_WINDOW_SECONDS:
-            before, self._query_counts = (
-                self._query_counts,
+            before, self._query_counts_at_last_sample = (
+                self._query_counts_at_last_sample,
                 {one.name: one.query_responder.query_totals.queries for one in running},
             )
             rates = (
                 (name, added / seconds_passed)
-                for name, count in self._query_counts.items()
+                for name, count in self._query_counts_at_last_sample.items()
                 if (added := count - before.get(name, 0)) > 0
             )
             self._busiest_guests, self._last_sampled_at = (
@@ -70,7 +70,9 @@ class BookmarkReporter:
         self._reporter_id, self._report_version = token_hex(8), 0
         self._reported_positions: dict[str, Bookmark | None] = {}
 
-    def changes_since(self, source: str, version: int, services: Iterable[GuestService]) -> GuestBookmarks:
+    def changes_since(
+        self, source: str, version: int, services: Iterable[PrimaryOrReplica]
+    ) -> GuestBookmarks:
         """Return the guests' log positions that changed since the previous response.
 
         A caller that missed that response gets the position of every guest.

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.host.guest import GuestService
+from raylite.actors.host.guest import PrimaryOrReplica
 from raylite.actors.platform import log
 from raylite.policies import limits
 from raylite.policies.patterns import matches_pattern
@@ -30,9 +30,9 @@ class GuestMonitor:
     """
 
     def __init__(self) -> None:
-        self._last_statuses: dict[GuestService, ActorStatus] = {}
-        self._new_guests: set[GuestService] = set()
-        self._recent_query_counts: dict[GuestService, int] = {}
+        self._last_statuses: dict[PrimaryOrReplica, ActorStatus] = {}
+        self._new_guests: set[PrimaryOrReplica] = set()
+        self._recent_query_counts: dict[PrimaryOrReplica, int] = {}
         self._max_replica_lag_ms = 0.0
 
     def _statuses_excluding_new_guests(self) -> list[ActorStatus]:
@@ -60,11 +60,11 @@ class GuestMonitor:
         )
 
     async def busiest_guest_statuses(
-        self, services: Iterable[GuestService], pattern: str, names: Collection[str]
+        self, services: Iterable[PrimaryOrReplica], pattern: str, names: Collection[str]
     ) -> list[ActorStatus]:
         """Return the status of the busiest guests whose databases match `pattern`, and of the databases in `names`."""
 
-        def rank(one: GuestService) -> tuple[int, float]:
+        def rank(one: PrimaryOrReplica) -> tuple[int, float]:
             last = self._last_statuses.get(one)
             since_check = one.query_responder.query_totals.queries - (last.work.queries if last else 0)
             return self._recent_query_counts.get(one, 0) + since_check, -one.idle_timer.idle_seconds
@@ -90,7 +90,7 @@ class GuestMonitor:
         more = [f"{hidden:,} more problems of databases in this host are in the node's log"]
         return (*lines[:_MAX_LISTED_PROBLEMS], *(more if hidden > 0 else ()))
 
-    async def refresh_due_guest_statuses(self, services: Iterable[GuestService]) -> None:
+    async def refresh_due_guest_statuses(self, services: Iterable[PrimaryOrReplica]) -> None:
         """Check the status of the guests that are due, and log what has changed."""
         running = dict.fromkeys(one for one in services if not one.is_fenced)
         self._last_statuses = {one: status for one, status in self._last_statuses.items() if one in running}
@@ -118,7 +118,7 @@ class GuestMonitor:
                     log.write_event(event)
 
 
-async def _copy_guest_status(guest: GuestService) -> ActorStatus:
+async def _copy_guest_status(guest: PrimaryOrReplica) -> ActorStatus:
     """Return a guest's status with a copy of its counters, which would otherwise keep changing."""
     status = await guest.status()
     return msgspec.structs.replace(status, work=msgspec.structs.replace(status.work))

@@ -66,11 +66,11 @@ from raylite.policies.system import (
     replica_name,
 )
 
-T = TypeVar("T")
+ActorInterfaceT = TypeVar("ActorInterfaceT")
 
 LOCAL_NODE = "local"
 """The id of a local system's only node, and the name of its region."""
-_LOOPBACK = "127.0.0.1"
+_LOOPBACK_ADDRESS = "127.0.0.1"
 
 
 class LocalSystem:
@@ -117,7 +117,7 @@ class LocalSystem:
             retention,
             self._data_directory.update_config(overrides),
         )
-        await asyncio.to_thread(check_local_machine, settings, _LOOPBACK)
+        await asyncio.to_thread(check_local_machine, settings, _LOOPBACK_ADDRESS)
         names = [follower_name(number) for number in range(limits.FOLLOWERS)]
         for name in names:
             self._start_follower(name, settings)
@@ -297,7 +297,7 @@ class _LocalActorEnvironment:
         self.peers = PeerActorClient(system.call_process)
 
     def node_address(self) -> str:
-        return _LOOPBACK
+        return _LOOPBACK_ADDRESS
 
     async def ensure_spare_worker_process(self, marker: Path) -> None:
         """Do nothing, because an actor needs no process of its own."""
@@ -335,12 +335,12 @@ class _LocalCluster:
 
     def actor_proxy(
         self,
-        kind: Callable[..., T],
+        kind: Callable[..., ActorInterfaceT],
         name: str,
         *,
         host: str = "",
         seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
-    ) -> T:
+    ) -> ActorInterfaceT:
         return make_actor_proxy(
             kind, route_calls_through_host(self._system.call_process, host), name, seconds
         )

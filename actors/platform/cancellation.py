@@ -6,7 +6,7 @@ from typing import Final
 
 from raylite.policies import limits
 
-cancelled_queries: Final[dict[int, None]] = {}
+cancelled_query_numbers: Final[dict[int, None]] = {}
 """The numbers of recently cancelled queries, oldest first."""
 
 
@@ -14,6 +14,6 @@ def cancel(number: int) -> None:
     """Cancel the query with this number, whether it is running or has yet to start."""
     if not number:  # 0 stands for every query without a number, of all databases
         return
-    cancelled_queries[number] = None
-    if len(cancelled_queries) > limits.MAX_KEPT_CANCELLED_QUERY_IDS:
-        del cancelled_queries[next(iter(cancelled_queries))]
+    cancelled_query_numbers[number] = None
+    if len(cancelled_query_numbers) > limits.MAX_KEPT_CANCELLED_QUERY_IDS:
+        del cancelled_query_numbers[next(iter(cancelled_query_numbers))]

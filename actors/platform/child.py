@@ -26,7 +26,7 @@ import msgspec
 from raylite.actors.platform import machine
 from raylite.policies.errors import LimitExceeded
 
-M = TypeVar("M")
+ReceivedMessageT = TypeVar("ReceivedMessageT")
 
 PIPE_POLL_SECONDS: Final = 0.02
 """The longest time for which the parent blocks in one send or receive, before it can check for a timeout."""
@@ -79,8 +79,8 @@ class Pipe(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class MessageCodec(Generic[M]):
-    """The encoder, decoder and size limit for one end of a `MessageChannel`, which receives messages of type `M`.
+class MessageCodec(Generic[ReceivedMessageT]):
+    """The encoder, decoder and size limit for one end of a `MessageChannel`, which receives messages of type `ReceivedMessageT`.
 
     Attributes:
         max_message_bytes: The size of the largest message that this end accepts.
@@ -88,18 +88,18 @@ class MessageCodec(Generic[M]):
     """
 
     encoder: msgspec.msgpack.Encoder
-    decoder: msgspec.msgpack.Decoder[M]
+    decoder: msgspec.msgpack.Decoder[ReceivedMessageT]
     max_message_bytes: int = sys.maxsize
     oversized_message_description: str = "a message"
 
 
-class MessageChannel(Generic[M]):
-    """Sends messages over a pipe, and receives messages of type `M`. One thread at a time may use it.
+class MessageChannel(Generic[ReceivedMessageT]):
+    """Sends messages over a pipe, and receives messages of type `ReceivedMessageT`. One thread at a time may use it.
 
     `check` is called whenever a message is incomplete, and raises to end the wait. The channel is unusable after that.
     """
 
-    def __init__(self, pipe: Pipe, codec: MessageCodec[M]) -> None:
+    def __init__(self, pipe: Pipe, codec: MessageCodec[ReceivedMessageT]) -> None:
         self._pipe, self._codec = pipe, codec
         self._receive_buffer = bytearray()
 
@@ -116,7 +116,7 @@ class MessageChannel(Generic[M]):
                 check()
             sent += self._pipe.send(memoryview(data)[sent:])
 
-    def receive(self, check: Callable[[], None] | None = None) -> M:
+    def receive(self, check: Callable[[], None] | None = None) -> ReceivedMessageT:
         """Return the next message. Raise `ValueError` if it is invalid, and `LimitExceeded` if it is too large."""
         received, codec, wanted = self._receive_buffer, self._codec, _DEFAULT_PIPE_READ_BYTES
         if not received:

@@ -17,8 +17,8 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
-P = ParamSpec("P")
-T = TypeVar("T")
+CallParams = ParamSpec("CallParams")
+ResultT = TypeVar("ResultT")
 _IDLE_TIMEOUT_SECONDS: Final = 5.0
 """A thread without work for this long exits. Starting another takes about 0.1 ms."""
 
@@ -44,9 +44,11 @@ class DaemonExecutor(Executor):
         self._unfinished_futures: set[Future[Any]] = set()
         self._pid = os.getpid()
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit(
+        self, fn: Callable[CallParams, ResultT], /, *args: CallParams.args, **kwargs: CallParams.kwargs
+    ) -> Future[ResultT]:
         """Schedule a call. Raise `RuntimeError` after `shutdown`."""
-        future: Future[T] = Future()
+        future: Future[ResultT] = Future()
         if self._pid != os.getpid():  # a forked child has none of the threads
             self._reset_process_state()
         with self._lock:
@@ -94,7 +96,7 @@ class DaemonExecutor(Executor):
                         self._workers.remove(threading.current_thread())
                         return None
 
-    def _run_call(self, future: Future[T], work: Callable[[], T]) -> None:
+    def _run_call(self, future: Future[ResultT], work: Callable[[], ResultT]) -> None:
         try:
             _run_and_set_future(future, work)
         finally:
@@ -115,9 +117,11 @@ class ConcurrencyLimitedExecutor(Executor):
         self._queued_calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._running_call_count = 0
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit(
+        self, fn: Callable[CallParams, ResultT], /, *args: CallParams.args, **kwargs: CallParams.kwargs
+    ) -> Future[ResultT]:
         """Submit a call to the shared pool, or queue it here if the concurrency limit is reached. Return its future."""
-        future: Future[T] = Future()
+        future: Future[ResultT] = Future()
         work = partial(fn, *args, **kwargs)
         with self._lock:
             if self._running_call_count < self._max_running_calls:
@@ -127,7 +131,7 @@ class ConcurrencyLimitedExecutor(Executor):
                 self._queued_calls.append((future, work))
         return future
 
-    def _run_call_and_submit_next(self, future: Future[T], work: Callable[[], T]) -> None:
+    def _run_call_and_submit_next(self, future: Future[ResultT], work: Callable[[], ResultT]) -> None:
         try:
             _run_and_set_future(future, work)
         finally:
@@ -140,7 +144,7 @@ class ConcurrencyLimitedExecutor(Executor):
                     self._running_call_count -= 1
 
 
-def _run_and_set_future(future: Future[T], work: Callable[[], T]) -> None:
+def _run_and_set_future(future: Future[ResultT], work: Callable[[], ResultT]) -> None:
     """Run `work` unless the future was cancelled, and give the future its result or exception."""
     try:
         if future.set_running_or_notify_cancel():
@@ -149,7 +153,7 @@ def _run_and_set_future(future: Future[T], work: Callable[[], T]) -> None:
         future.set_exception(error)
 
 
-async def to_daemon_thread(work: Callable[[], T]) -> T:
+async def to_daemon_thread(work: Callable[[], ResultT]) -> ResultT:
     """Run `work` on a new daemon thread. Use it where the event loop's default executor belongs to the user."""
     executor = DaemonExecutor(1, "raylite-call")
     try:

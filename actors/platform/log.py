@@ -34,7 +34,7 @@ _ROOT_LOGGER: Final = logging.getLogger("raylite")
 _AUDIT_LOGGER: Final = logging.getLogger("raylite.audit")
 _EVENT_LOGGER: Final = logging.getLogger("raylite.events")
 _ROOT_LOGGER.addHandler(logging.NullHandler())
-_queue_listeners: Final[list[QueueListener]] = []
+_log_queue_listeners: Final[list[QueueListener]] = []
 """The `QueueListener` whose thread writes this process's log file. The list is empty until logging starts."""
 
 
@@ -102,13 +102,13 @@ def status_change_events(before: ActorStatus, now: ActorStatus) -> Iterator[Even
     """
     if (before.state, before.epoch) != (now.state, now.epoch):
         yield _make_event("state", now.state, now)
-    for problem in _subtract_status_problems(now.problems, before.problems):
+    for problem in _problem_messages_not_in(now.problems, before.problems):
         yield _make_event("problem", problem, now)
-    for problem in _subtract_status_problems(before.problems, now.problems):
+    for problem in _problem_messages_not_in(before.problems, now.problems):
         yield _make_event("solved", problem, now)
 
 
-def _subtract_status_problems(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
+def _problem_messages_not_in(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
     """Return an actor's problem messages that are not among `others`.
 
     Problems that differ only in their numbers count as equal.
@@ -135,7 +135,7 @@ def start_logging(folder: Path, actor: str) -> None:
 
     Warnings and audit records also go to standard error, which Ray keeps as the actor's log. Later calls do nothing.
     """
-    if _queue_listeners:
+    if _log_queue_listeners:
         return
     _ROOT_LOGGER.setLevel(logging.INFO)
     stderr = logging.StreamHandler()
@@ -144,15 +144,15 @@ def start_logging(folder: Path, actor: str) -> None:
     queued = QueueHandler(waiting)
     queued.setFormatter(_JsonFormatter(actor))
     _ROOT_LOGGER.addHandler(queued)
-    _queue_listeners.append(
+    _log_queue_listeners.append(
         QueueListener(waiting, _SharedFileHandler(folder / LOG_FILE_NAME, delay=True), stderr)
     )
-    _queue_listeners[0].start()
+    _log_queue_listeners[0].start()
 
 
 def flush_log_before_exit(seconds: float) -> None:
     """Wait up to `seconds` for the last lines to be written. Call this before the process exits."""
-    for one in _queue_listeners:
+    for one in _log_queue_listeners:
         ending = threading.Thread(target=one.stop, daemon=True)
         ending.start()
         ending.join(seconds)

@@ -112,7 +112,7 @@ class Machine:
         """Wait until a pipe, socket or terminal can be read or written. Return False after `seconds`."""
         return _kernel.wait_until_ready(descriptor, seconds, writing=writing)
 
-    def is_other_end_closed(self, descriptor: int) -> bool:
+    def is_pipe_or_socket_peer_closed(self, descriptor: int) -> bool:
         """Return whether the other end of a pipe or socket is closed, without writing to it."""
         poller = select.poll()
         poller.register(descriptor, select.POLLOUT)  # macOS reports a hang-up only with a requested event

@@ -17,13 +17,15 @@ import contextvars
 from collections.abc import Callable
 from typing import TypeVar, TypeVarTuple
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
+ResultT = TypeVar("ResultT")
+ArgumentTypes = TypeVarTuple("ArgumentTypes")
 
 
 async def run_in_thread(
-    work: Callable[[*Ts], T], *args: *Ts, discard: Callable[[T], object] | None = None
-) -> T:
+    work: Callable[[*ArgumentTypes], ResultT],
+    *args: *ArgumentTypes,
+    discard: Callable[[ResultT], object] | None = None,
+) -> ResultT:
     """Run `work(*args)` in the loop's default executor and return its result.
 
     If cancelled, this waits for the work to end before raising.
@@ -34,8 +36,8 @@ async def run_in_thread(
 
 
 async def await_thread_result(
-    future: asyncio.Future[T], *, discard: Callable[[T], object] | None = None
-) -> T:
+    future: asyncio.Future[ResultT], *, discard: Callable[[ResultT], object] | None = None
+) -> ResultT:
     """Return the result of work in another thread. If cancelled, wait for the work to end before raising.
 
     Args:

@@ -14,7 +14,7 @@ from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, J
 from raylite.policies.quorum import Members
 from raylite.policies.system import FollowerLocation, Node, PrimaryConfig
 
-T = TypeVar("T")
+ActorT = TypeVar("ActorT")
 
 
 class ActorProcessState(msgspec.Struct, frozen=True):
@@ -48,7 +48,9 @@ class DiskScanResult(msgspec.Struct, frozen=True):
 class Cluster(Protocol):
     """Starts and stops actors by name. Every method has a deadline, and raises an `Error` if it fails."""
 
-    def actor_proxy(self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = ...) -> T:
+    def actor_proxy(
+        self, kind: Callable[..., ActorT], name: str, *, host: str = "", seconds: float = ...
+    ) -> ActorT:
         """Return a typed proxy for an actor, or for a primary or replica that runs in `host`.
 
         See `rpc.make_actor_proxy`.

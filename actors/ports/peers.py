@@ -29,7 +29,7 @@ from raylite.policies.hosting import is_primary_or_replica
 from raylite.policies.lru import SqlCache
 from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 _MAX_CACHED_ACTOR_LOCATIONS: Final = 10_000
 """The number of primaries and replicas whose hosts a process caches."""
@@ -54,7 +54,7 @@ class PeerActorClient:
         self._actors_to_look_up: dict[str, None] = {}
         self._lookup_batch_task: asyncio.Task[None] | None = None
         self._lookup_lock = asyncio.Lock()
-        self._last_lookup_at = -_HOST_LOOKUP_BATCH_SECONDS
+        self._last_host_lookup_at = -_HOST_LOOKUP_BATCH_SECONDS
 
     async def call(
         self,
@@ -112,7 +112,7 @@ class PeerActorClient:
 
     async def _look_up_pending_hosts(self) -> None:
         async with self._lookup_lock:
-            await asyncio.sleep(self._last_lookup_at + _HOST_LOOKUP_BATCH_SECONDS - boottime())
+            await asyncio.sleep(self._last_host_lookup_at + _HOST_LOOKUP_BATCH_SECONDS - boottime())
             actors, self._actors_to_look_up, self._lookup_batch_task = (
                 tuple(self._actors_to_look_up),
                 {},
@@ -124,7 +124,7 @@ class PeerActorClient:
                 )
                 for actor, host in zip(actors, hosts, strict=True):
                     self.remember_host(actor, host)
-            self._last_lookup_at = boottime()
+            self._last_host_lookup_at = boottime()
 
     # Endpoints
 
@@ -184,12 +184,14 @@ class PeerActorClient:
             await self.call(REGISTRY_ACTOR_NAME, "report_unresponsive_replica", replica)
 
 
-async def first_successful_lookup(attempt: Callable[[], Coroutine[object, object, T]], actor: str) -> T:
+async def first_successful_lookup(
+    attempt: Callable[[], Coroutine[object, object, ResultT]], actor: str
+) -> ResultT:
     """Start an actor lookup every `ACTOR_LOOKUP_RETRY_SECONDS`, and return the first successful result.
 
     If all attempts that were started have failed, raise the last one's error. Raise `Unreachable` at the deadline.
     """
-    running: set[asyncio.Task[T]] = set()
+    running: set[asyncio.Task[ResultT]] = set()
     try:
         async with asyncio.timeout(limits.CONNECT_TIMEOUT_SECONDS):
             while True:

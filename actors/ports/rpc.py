@@ -12,7 +12,7 @@ from raylite.policies.errors import OutcomeUnknown, Unreachable
 from raylite.policies.hosting import GuestMissing
 from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
-T = TypeVar("T")
+ActorT = TypeVar("ActorT")
 
 NOT_RUNNING_REASON: Final = "the actor is not running"
 """The reason in the `Unreachable` error for a call to an actor that does not exist. Such a call was never sent."""
@@ -31,21 +31,24 @@ class ActorCall(Protocol):
 
 
 def make_actor_proxy(
-    kind: Callable[..., T], call: ActorCall, actor: str, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
-) -> T:
+    kind: Callable[..., ActorT],
+    call: ActorCall,
+    actor: str,
+    seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
+) -> ActorT:
     """Return a proxy for an actor of the class or interface `kind`, so that a type checker sees each call.
 
     Only coroutine methods can be called, and only with positional arguments.
     """
-    return cast("T", _ActorProxy(call, actor, seconds))
+    return cast("ActorT", _ActorProxy(call, actor, seconds))
 
 
 class _ActorProxy:
     def __init__(self, call: ActorCall, actor: str, seconds: float) -> None:
-        self._call, self._actor_name, self._timeout_seconds = call, actor, seconds
+        self._call_actor_method, self._actor_name, self._timeout_seconds = call, actor, seconds
 
     def __getattr__(self, method: str) -> Callable[..., Awaitable[Any]]:
-        return partial(self._call, self._actor_name, method, seconds=self._timeout_seconds)
+        return partial(self._call_actor_method, self._actor_name, method, seconds=self._timeout_seconds)
 
 
 def route_calls_through_host(call: ActorCall, host: str) -> ActorCall:

@@ -60,10 +60,10 @@ class ArchiveMaintenance:
         self._next_inspection_at, self._last_inspection_at = math.inf, -math.inf
         self._last_retention_pass_at = _read_retention_time(directory / _LAST_RETENTION_TIME_FILE)
         self._is_retention_time_saved = True
-        self._corrupt_objects: tuple[str, ...] = ()
+        self._corrupt_object_names: tuple[str, ...] = ()
         self._missing_history_problem = ""
-        self._restore_error: Error | None = None
-        self._retry_restore_at = 0.0
+        self._snapshot_error: Error | None = None
+        self._retry_snapshot_at = 0.0
         self._verified_snapshot: SnapshotName | None = None
         self._schedule_overdue_retention()
 
@@ -97,7 +97,7 @@ class ArchiveMaintenance:
 
     def on_archive_repaired(self) -> None:
         """Record that a snapshot of the live database has replaced an unreadable history."""
-        self._restore_error = None
+        self._snapshot_error = None
 
     async def run(self, on_retention: Callable[[], None]) -> None:
         """Run archive checks, snapshots and retention passes as they become due, until cancelled."""
@@ -187,7 +187,7 @@ class ArchiveMaintenance:
                 retention.verified_snapshot_name,
             )
             # A manifest cannot be written again.
-            self._corrupt_objects = tuple(
+            self._corrupt_object_names = tuple(
                 name for name in report.corrupt_object_names if not is_manifest(name)
             )
             problem = problem or report.failure_reason
@@ -207,12 +207,12 @@ class ArchiveMaintenance:
             return self._missing_history_problem
         if held.first_segment_after_gap:
             self._missing_history_problem = held.first_segment_after_gap
-        elif self._corrupt_objects or held.needs_snapshot():
-            if self._restore_error is not None and boottime() < self._retry_restore_at:
+        elif self._corrupt_object_names or held.needs_snapshot():
+            if self._snapshot_error is not None and boottime() < self._retry_snapshot_at:
                 self._missing_history_problem = (
-                    self._restore_error.summary if isinstance(self._restore_error, Corrupt) else ""
+                    self._snapshot_error.summary if isinstance(self._snapshot_error, Corrupt) else ""
                 )
-                return describe_error_for_status(self._restore_error)
+                return describe_error_for_status(self._snapshot_error)
             self._write_snapshot(archive, held)
         return "; ".join(held.problems)
 
@@ -228,11 +228,11 @@ class ArchiveMaintenance:
                 archive.upload_snapshot(
                     pages,
                     SnapshotUpload(self._archive_worker.new_upload_id(), self._archive_worker.now),
-                    self._corrupt_objects,
+                    self._corrupt_object_names,
                 )
-            self._corrupt_objects, self._restore_error = (), None
+            self._corrupt_object_names, self._snapshot_error = (), None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon
-            self._restore_error, self._retry_restore_at = (
+            self._snapshot_error, self._retry_snapshot_at = (
                 error,
                 boottime() + limits.COLD_RETENTION_CHECK_SECONDS,
             )

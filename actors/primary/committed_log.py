@@ -49,7 +49,7 @@ class CommittedLog:
         """Return the size of the chunks that were committed in this epoch."""
         leader = self._replicator.core.leader
         assert leader is not None, "the takeover is complete"
-        waiting = leader.chunk_window.run(
+        waiting = leader.chunk_window.chunks_in_range(
             leader.commit_index.committed_chunk_ordinal, leader.chunk_window.end_ordinal
         )
         return leader.chunk_window.total_added_bytes - sum(one.size_bytes for one in waiting)

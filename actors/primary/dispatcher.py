@@ -94,7 +94,7 @@ class QueryDispatcher:
         self._internal_job_futures: dict[ScheduledRequest, asyncio.Future[tuple[JobResult, Bookmark]]] = {}
         self._has_stuck_statement = False
         self._admission_control = workers.resources.admission_control
-        self._admitted_query_count = self._drains_in_progress = 0
+        self._admitted_query_count = self._running_drain_count = 0
         self.rejects_queries_until = 0.0
         self._write_job_factories, self._on_write_job_ended = job_factories, after_write
         self.writer = Writer(core.name, file, workers, handoff, self, config.transaction_seconds)
@@ -206,14 +206,14 @@ class QueryDispatcher:
                 again at
             once.
         """
-        self._drains_in_progress += 1
+        self._running_drain_count += 1
         try:
             async with asyncio.timeout(seconds):
                 await wait_until(partial(self._advance_drain, force))
         except TimeoutError:
             return False
         finally:
-            self._drains_in_progress -= 1
+            self._running_drain_count -= 1
         # A cursor can stay open for hours, so clients must not wait for it.
         if self._cursor_manager.has_open_cursors() and not force:
             return False
@@ -264,7 +264,7 @@ class QueryDispatcher:
         self._idle_timer.adjust_operations_in_progress(1)
         now = boottime()
         try:
-            if (self._drains_in_progress or now < self.rejects_queries_until) and not (
+            if (self._running_drain_count or now < self.rejects_queries_until) and not (
                 in_transaction or checks_key
             ):
                 raise NotPrimary(self._database_name, self._replicator.core.epoch)

@@ -257,7 +257,7 @@ class FollowerRejoiner:
 
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
-        self._log_missing_since: dict[Member, float] = {}
+        self._log_missing_since_by_member: dict[Member, float] = {}
         self._membership_review_timer = _MembershipReviewTimer(replicator)
 
     async def run(self) -> None:
@@ -280,11 +280,16 @@ class FollowerRejoiner:
         """
         now = boottime()
         refusing = [one for one in leader.members.current if leader.peers[follower_peer_id(one)].has_no_log]
-        self._log_missing_since = {one: self._log_missing_since.get(one, now) for one in refusing}
-        longest = min(self._log_missing_since, key=self._log_missing_since.__getitem__, default=None)
+        self._log_missing_since_by_member = {
+            one: self._log_missing_since_by_member.get(one, now) for one in refusing
+        }
+        longest = min(
+            self._log_missing_since_by_member, key=self._log_missing_since_by_member.__getitem__, default=None
+        )
         return (
             longest
-            if longest and now - self._log_missing_since[longest] >= limits.FOLLOWER_REJOIN_DELAY_SECONDS
+            if longest
+            and now - self._log_missing_since_by_member[longest] >= limits.FOLLOWER_REJOIN_DELAY_SECONDS
             else None
         )
 

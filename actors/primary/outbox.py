@@ -49,7 +49,7 @@ class PeerOutbox:
             ship.first_chunk_ordinal >= self._recent_log_chunks.first_ordinal
             or ship.first_chunk_ordinal == ship.end_chunk_ordinal
         ):
-            made = self._recent_log_chunks.run(ship.first_chunk_ordinal, ship.end_chunk_ordinal)
+            made = self._recent_log_chunks.chunks_in_range(ship.first_chunk_ordinal, ship.end_chunk_ordinal)
             chunks = [
                 one.data_source
                 for one in made

@@ -156,7 +156,7 @@ class Primary(ActorService):
                     if not self.is_guest:
                         response = self._dispatcher.submit(payload, caller=connection)
                     else:
-                        response = self._submit_query_as_guest(self._dispatcher, payload, connection)
+                        response = self._submit_query_on_hosted_primary(self._dispatcher, payload, connection)
                     return response.result() if response.done() else response
                 return self._submit_when_open(payload, connection)
             case m.Follow(database=self.config.database_id) if (
@@ -198,7 +198,7 @@ class Primary(ActorService):
             raise self._startup_gate.open_error or NotPrimary(self.config.database, self._current_epoch())
         return position, history
 
-    def _submit_query_as_guest(
+    def _submit_query_on_hosted_primary(
         self, dispatcher: QueryDispatcher, query: Query, caller: Connection | None
     ) -> DeferredReply[Answer | Failure]:
         """Submit a query on a hosted primary. For a read, renew the lease while the read runs."""

@@ -74,7 +74,7 @@ class Replicator:
         self._follower_links: dict[str, ReconnectingActorLink] = {}
         self._outboxes: dict[str, PeerOutbox] = {}
         self._replica_connections: dict[str, Connection] = {}
-        self._replicas_with_epoch_table: set[str] = set()
+        self._replicas_sent_epoch_table: set[str] = set()
         self._last_commit_time_us = 0
         self.is_idle, self._tick_loop_wake_event = False, asyncio.Event()
         self.membership_review_events: list[asyncio.Event] = []
@@ -239,7 +239,7 @@ class Replicator:
 
     def _on_peer_disconnected(self, peer: str) -> None:
         self._replica_connections.pop(peer, None)
-        self._replicas_with_epoch_table.discard(peer)
+        self._replicas_sent_epoch_table.discard(peer)
         if peer in self._outboxes:
             self._outboxes[peer].clear()
         self.core.on_peer_disconnected(peer)
@@ -340,10 +340,10 @@ class Replicator:
         newest: Bookmark | None = None
         if (
             member is None
-            and peer not in self._replicas_with_epoch_table
+            and peer not in self._replicas_sent_epoch_table
             and self.core.log_history is not None
         ):
-            self._replicas_with_epoch_table.add(peer)
+            self._replicas_sent_epoch_table.add(peer)
             epochs, newest = self.core.log_history.epoch_table, leader.commit_position
         message = m.Append(
             self.core.database_id,

@@ -18,7 +18,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.status import Verified
 
-Clock = Callable[[], float]
+WallClockSeconds = Callable[[], float]
 
 
 class _RestoreCheckRecord(msgspec.Struct, frozen=True):
@@ -40,7 +40,9 @@ class RestoreCheck:
     check. `clock` is the wall clock.
     """
 
-    def __init__(self, verify: Callable[[], Awaitable[Verified]], record: Path, clock: Clock) -> None:
+    def __init__(
+        self, verify: Callable[[], Awaitable[Verified]], record: Path, clock: WallClockSeconds
+    ) -> None:
         self._verify_restore, self._record_path, self._clock = verify, record, clock
         self._last_check_record = _read_check_record(record)
         self._failure_message, self._failure_count = "", 0
@@ -74,7 +76,7 @@ class RestoreCheck:
         while True:
             await asyncio.sleep(self._seconds_until_next_check())
             try:
-                async with pools.acquire_restore_check_slot():
+                async with pools.acquire_test_restore_slot():
                     found = await self._verify_restore()
                 await self.record_result(found)
             except Error as error:

@@ -108,7 +108,7 @@ class ClusterOverviewBuilder:
         if self._cached_fault_tolerance[0] != (holder_sets, present):
             self._cached_fault_tolerance = (
                 (holder_sets, present),
-                await asyncio.to_thread(_fault_tolerance, holder_sets, present),
+                await asyncio.to_thread(_compute_fault_tolerance, holder_sets, present),
             )
         tolerated, is_crowded = self._cached_fault_tolerance[1]
         if not is_covered:
@@ -143,7 +143,7 @@ class ClusterOverviewBuilder:
         return self._follower_audit.first_scan_done.is_set()
 
 
-def _fault_tolerance(
+def _compute_fault_tolerance(
     holder_sets: Collection[frozenset[str]], present: Sequence[FollowerLocation]
 ) -> tuple[int, bool]:
     """Return how many nodes may be lost, and whether some database's followers could be spread over more nodes."""

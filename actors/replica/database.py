@@ -16,7 +16,7 @@ from typing import Final
 
 from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry, open_archive
 from raylite.actors.core import replica as core
-from raylite.actors.core.replica import Publish
+from raylite.actors.core.replica import PublishToReaders
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_us
@@ -40,7 +40,7 @@ MAX_APPLY_ON_EVENT_LOOP_BYTES: Final = 64 << 10
 Up to this size, applying them costs less than handing them to a thread.
 """
 
-PrimaryHistoryCheck = Callable[[Bookmark], Awaitable[Bookmark | None]]
+CheckPrimaryHasPosition = Callable[[Bookmark], Awaitable[Bookmark | None]]
 """A callback that checks whether the primary's log contains an entry that was restored from cold storage.
 
 It returns None if so, and otherwise another entry to start from. A clone may have uploaded the missing entry.
@@ -115,7 +115,7 @@ class ReplicaDatabase:
             and self._file.wal_growth_since_checkpoint_blocked > limits.MAX_REPLICA_WAL_BYTES
         )
 
-    async def open(self, root: Path, check: PrimaryHistoryCheck) -> Bookmark:
+    async def open(self, root: Path, check: CheckPrimaryHasPosition) -> Bookmark:
         """Lock the directory, open the database, and return the newest log entry that the file certainly holds.
 
         If the disk is full, wait for free space.
@@ -138,7 +138,7 @@ class ReplicaDatabase:
         )
         return file.stored_file_metadata.applied_position
 
-    async def _open_file(self, directory: DatabaseDirectory, check: PrimaryHistoryCheck) -> ReplicaFile:
+    async def _open_file(self, directory: DatabaseDirectory, check: CheckPrimaryHasPosition) -> ReplicaFile:
         while True:
             try:
                 generation, has_advanced = await threads.await_thread_result(
@@ -350,7 +350,7 @@ class ReplicaDatabase:
         return self._change_applier
 
 
-ReplicaFileChange = core.WriteChunks | core.TruncateChunks | core.Publish
+ReplicaFileChange = core.WriteChunks | core.TruncateChunks | core.PublishToReaders
 
 
 def _can_apply_on_event_loop(changes: Sequence[ReplicaFileChange]) -> bool:
@@ -395,7 +395,7 @@ class FileChangeApplier:
                 self._file.append(change.chunks, change.encoded)
             case core.TruncateChunks():
                 self._file.truncate(change.position)
-            case core.Publish():
+            case core.PublishToReaders():
                 self._file.publish(change.position)
 
 
@@ -420,7 +420,7 @@ class VisibleLogPositionTracker:
         is_idle = self.lag_ms is not None and boottime() - self._lag_measured_at > limits.METRICS_SECONDS
         return 0.0 if is_idle else self.lag_ms
 
-    def advance(self, publish: Publish) -> None:
+    def advance(self, publish: PublishToReaders) -> None:
         """Record that the log is visible up to the published entry, and wake the waiting reads."""
         if publish.position.sequence > self.position.sequence:
             self.position = publish.position

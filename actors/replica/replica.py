@@ -91,7 +91,7 @@ class Replica(ActorService):
         self._time_travel: ReplicaTimeTravel | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
-        self._file_open_finished_event, self._shared_shutdown = asyncio.Event(), RunOnceShutdown()
+        self._file_open_finished_event, self._run_once_shutdown = asyncio.Event(), RunOnceShutdown()
         self.spawn(self._start())
 
     async def up(self) -> None:
@@ -375,7 +375,7 @@ class Replica(ActorService):
     async def stop(self) -> None:
         """Fence the replica, close its database and unlock its directory, in that order."""
         self.fence()
-        await self._shared_shutdown.run(self._close)
+        await self._run_once_shutdown.run(self._close)
 
     async def _close(self) -> None:
         await super().stop()
@@ -450,7 +450,7 @@ class ReplicaTimeTravel:
         """Run a query as of `query.at`. Return None if this node cannot restore that state, or the query writes."""
         goal, restore = Bookmark.parse(query.at), self._restore_tasks.get(query.at)
         if restore is None:
-            if len(self._restore_tasks) >= limits.READ_CONNECTIONS:
+            if len(self._restore_tasks) >= limits.MAX_CONCURRENT_SLOW_READS:
                 return None
             restore = self._restore_tasks[query.at] = asyncio.get_running_loop().create_task(
                 self._restore(goal)

@@ -113,7 +113,7 @@ class LogSubscription:
         for effect in effects:
             if isinstance(effect, core.ReplyToLeader):
                 reply = effect.message
-            elif isinstance(effect, core.Rebuild):
+            elif isinstance(effect, core.RebuildReplica):
                 self._discard_file_and_restart(effect.reason)
                 return None
             else:
@@ -164,7 +164,7 @@ class LogSubscription:
                 self._crash_replica(error)
             return None
         for change in changes:
-            if isinstance(change, core.Publish):
+            if isinstance(change, core.PublishToReaders):
                 self._visible_position.advance(change)
         if self._replica_database.is_wal_over_limit:
             self._discard_file_and_restart(

@@ -39,7 +39,7 @@ _BYTES_PER_HEADER_COPY: Final = 48
 _HASH_SLOTS_OFFSET: Final = BLOCK_BYTES - 2 * HASH_SLOTS_PER_BLOCK
 _BLOCKS_PER_MMAP: Final = 2
 """The number of blocks per memory map. Every machine allows a map to start at a multiple of 64 KiB."""
-_VERSION: Final = 3_007_000
+_WAL_INDEX_FORMAT_VERSION: Final = 3_007_000
 _HEADER_STRUCT = struct.Struct("=III?BHIIII8s")
 _CHECKSUM_STRUCT = struct.Struct("=II")
 
@@ -64,7 +64,7 @@ class WalIndexHeader(msgspec.Struct, frozen=True):
     def encode(self) -> bytes:
         """Encode the header as 48 bytes. The WAL-index stores two copies of them."""
         head = _HEADER_STRUCT.pack(
-            _VERSION, 0, self.change_counter & 0xFFFFFFFF, True, sys.byteorder == "big", PAGE_SIZE,
+            _WAL_INDEX_FORMAT_VERSION, 0, self.change_counter & 0xFFFFFFFF, True, sys.byteorder == "big", PAGE_SIZE,
             self.committed_frame_count, self.database_page_count, *self.checksum, self.salts,
         )  # fmt: skip
         return head + _CHECKSUM_STRUCT.pack(*checksum(head, (0, 0), native_byte_order()))
@@ -83,7 +83,7 @@ class WalIndexHeader(msgspec.Struct, frozen=True):
         stored_checksum = _CHECKSUM_STRUCT.unpack(encoded[_HEADER_STRUCT.size : _BYTES_PER_HEADER_COPY])
         if (
             not is_init
-            or version != _VERSION
+            or version != _WAL_INDEX_FORMAT_VERSION
             or checksum(head, (0, 0), native_byte_order()) != stored_checksum
         ):
             raise Corrupt(

@@ -39,16 +39,16 @@ class _WatchedHost:
     """The health monitor's state for one host that it polls.
 
     Attributes:
-        guests: The database of each guest that has a route.
+        databases_by_actor: The database of each guest that has a route.
         bookmarks_by_actor: The last reported bookmark of each guest that serves.
         actors_to_check: The guests to evaluate in the next round even if they do not change: new ones and lagging ones.
-        has_new_replica: Ends the pause between two rounds early.
+        new_replica_event: Ends the pause between two rounds early.
     """
 
-    guests: dict[str, _WatchedDatabase] = field(default_factory=dict)
+    databases_by_actor: dict[str, _WatchedDatabase] = field(default_factory=dict)
     bookmarks_by_actor: dict[str, str] = field(default_factory=dict)
     actors_to_check: dict[str, None] = field(default_factory=dict)
-    has_new_replica: asyncio.Event = field(default_factory=asyncio.Event)
+    new_replica_event: asyncio.Event = field(default_factory=asyncio.Event)
     last_report_source_process: str = ""
     last_report_version: int = 0
 
@@ -72,7 +72,11 @@ class HealthMonitor:
         notify: Callable[[Collection[str]], None],
         notify_hosts: Callable[[], None],
     ) -> None:
-        self._peers, self._on_health_changed, self._on_silent_hosts_changed = peers, notify, notify_hosts
+        self._peer_actor_client, self._on_health_changed, self._on_silent_hosts_changed = (
+            peers,
+            notify,
+            notify_hosts,
+        )
         self._databases: dict[str, _WatchedDatabase] = {}
         self._dedicated_databases: dict[str, _WatchedDatabase] = {}
         self._hosts: dict[str, _WatchedHost] = {}
@@ -102,9 +106,9 @@ class HealthMonitor:
                 self._hosts[copy.host] = _WatchedHost()
                 self._hosts_to_start_polling.put_nowait(copy.host)
             host = self._hosts[copy.host]
-            host.guests[copy.actor], host.actors_to_check[copy.actor] = database, None
+            host.databases_by_actor[copy.actor], host.actors_to_check[copy.actor] = database, None
             if copy != route.primary and copy not in kept:
-                host.has_new_replica.set()
+                host.new_replica_event.set()
 
     def forget_database(self, name: str, keep: Collection[ActorPlacement] = ()) -> None:
         """Stop watching a database. Discard the health of its actors, except for those in `keep`."""
@@ -112,7 +116,7 @@ class HealthMonitor:
         self._dedicated_databases.pop(name, None)
         for copy in replicas_and_primary(database.route) if database else ():
             if copy.host:
-                self._hosts[copy.host].guests.pop(copy.actor, None)
+                self._hosts[copy.host].databases_by_actor.pop(copy.actor, None)
                 self._hosts[copy.host].actors_to_check.pop(copy.actor, None)
             if copy not in keep:
                 self.health_by_actor.pop(copy.actor, None)
@@ -129,11 +133,13 @@ class HealthMonitor:
 
     async def _watch_host(self, name: str) -> None:
         host, pause = self._hosts[name], limits.HEALTH_POLL_SECONDS
-        proxy = make_actor_proxy(HostMethods, self._peers.call, name, limits.STATUS_TIMEOUT_SECONDS)
-        while host.guests:
-            if host.has_new_replica.is_set():
+        proxy = make_actor_proxy(
+            HostMethods, self._peer_actor_client.call, name, limits.STATUS_TIMEOUT_SECONDS
+        )
+        while host.databases_by_actor:
+            if host.new_replica_event.is_set():
                 await asyncio.sleep(pause := NEW_REPLICA_POLL_SECONDS)
-                host.has_new_replica.clear()
+                host.new_replica_event.clear()
             try:
                 report = await proxy.changed_bookmarks(
                     host.last_report_source_process, host.last_report_version
@@ -146,7 +152,7 @@ class HealthMonitor:
             pause = min(2 * pause, limits.HEALTH_POLL_SECONDS)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
-                    await host.has_new_replica.wait()
+                    await host.new_replica_event.wait()
         del self._hosts[name]
         self._set_host_silent(name, silent=False)
 
@@ -161,7 +167,7 @@ class HealthMonitor:
             host.last_report_version + 1,
         ):  # it lists every guest
             host.bookmarks_by_actor.clear()
-            host.actors_to_check = dict.fromkeys(host.guests)
+            host.actors_to_check = dict.fromkeys(host.databases_by_actor)
         host.last_report_source_process, host.last_report_version = report.source_process, report.version
         for actor, bookmark in report.bookmarks.items():
             if bookmark:
@@ -171,7 +177,7 @@ class HealthMonitor:
         due, host.actors_to_check = host.actors_to_check | dict.fromkeys(report.bookmarks), {}
         now = asyncio.get_running_loop().time()
         for actor in due:
-            database = host.guests.get(actor)
+            database = host.databases_by_actor.get(actor)
             if database is None or not database.route.replicas:  # with one copy, clients have no choice
                 continue
             bookmark = host.bookmarks_by_actor.get(actor, "")
@@ -250,7 +256,7 @@ class HealthMonitor:
         if silences < limits.MAX_MISSED_HEALTH_POLLS:
             self._missed_poll_count_by_actor[actor] = silences
         else:  # followers and clients report a silent primary, but only this watch notices a silent replica
-            await self._peers.report_unresponsive_replica(actor)
+            await self._peer_actor_client.report_unresponsive_replica(actor)
 
     def _find_database_if_actors_unmoved(
         self, route: RouteEntry, copy: ActorPlacement
@@ -268,7 +274,7 @@ class HealthMonitor:
         try:
             return (
                 await make_actor_proxy(
-                    CommonActorMethods, self._peers.call, actor, limits.STATUS_TIMEOUT_SECONDS
+                    CommonActorMethods, self._peer_actor_client.call, actor, limits.STATUS_TIMEOUT_SECONDS
                 ).status()
             ).bookmark
         except Error:

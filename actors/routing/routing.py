@@ -90,7 +90,7 @@ class Routing:
         self._subscriptions.update_subscription(subscription, sequence, add, remove)
 
     async def watch(self, subscription: str = "", version: int = 0) -> RouteChanges:
-        """Return the route changes since the response numbered `version`. Wait for at most `ROUTE_POLL_SECONDS`.
+        """Return the route changes since the response numbered `version`. Wait for at most `ROUTE_LONG_POLL_SECONDS`.
 
         An unknown subscription is replaced by an empty one, and the response is immediate.
         """

@@ -14,7 +14,7 @@ from raylite.policies.routes import MAX_ROUTES_PER_CLIENT
 
 MAX_SUBSCRIPTIONS: Final = 10_000
 """The number of clients that the routing actor tracks at most. A client that was dropped subscribes again."""
-SUBSCRIPTION_EXPIRY_SECONDS: Final = 3 * limits.ROUTE_POLL_SECONDS
+SUBSCRIPTION_EXPIRY_SECONDS: Final = 3 * limits.ROUTE_LONG_POLL_SECONDS
 """Time without a poll after which a client's route subscription is dropped."""
 
 
@@ -42,11 +42,11 @@ class ClientRouteSubscription:
         self._databases_in_last_response: dict[str, None] = {}
 
     async def wait_for_change(self, acknowledged: int) -> None:
-        """Wait for a route change, for at most `ROUTE_POLL_SECONDS`. Return at once if the last response was lost."""
+        """Wait for a route change, for at most `ROUTE_LONG_POLL_SECONDS`. Return at once if the last response was lost."""
         if acknowledged != self.last_response_version:
             return
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.ROUTE_POLL_SECONDS):
+            async with asyncio.timeout(limits.ROUTE_LONG_POLL_SECONDS):
                 await self.has_changes_event.wait()
 
     def take_changed_databases(self, acknowledged: int) -> list[str]:

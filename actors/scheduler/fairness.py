@@ -11,7 +11,7 @@ from raylite.policies.errors import Overloaded
 
 MAX_HOST_QUERIES_IN_FLIGHT: Final = 16_384
 """The most queries in flight in one host. Half of the limit is reserved for databases with few queries in flight."""
-RESERVED_QUERIES_PER_GUEST: Final = 8
+RESERVED_QUERIES_PER_DATABASE: Final = 8
 """Queries that a hosted database may have in flight even when its host has used half of `MAX_HOST_QUERIES_IN_FLIGHT`.
 
 The reserved half is enough for 1,000 databases.
@@ -39,7 +39,7 @@ class AdmissionControl:
         """Raise `Overloaded` if a database may not start another query. `own` counts its queries in flight."""
         limit = (
             self._max_queries_in_flight
-            if own < RESERVED_QUERIES_PER_GUEST
+            if own < RESERVED_QUERIES_PER_DATABASE
             else self._max_queries_in_flight // 2
         )
         if self.queries_in_flight >= limit:

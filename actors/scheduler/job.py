@@ -8,7 +8,7 @@ from typing import Final, Generic, TypeVar
 
 from raylite.actors.platform import machine
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 JOB_CHECK_INTERVAL_SECONDS: Final = 0.01
 """Interval at which the event loop checks the jobs on worker threads, for example for timeouts."""
@@ -17,7 +17,7 @@ STUCK_JOB_CHECK_INTERVAL_SECONDS: Final = 0.25
 _FIRST_CONDITION_POLL_SECONDS: Final = 0.001
 
 
-class ThreadJob(Generic[T]):
+class ThreadJob(Generic[ResultT]):
     """A function that runs on a worker thread.
 
     Attributes:
@@ -40,8 +40,8 @@ class ThreadJob(Generic[T]):
 
     def __init__(
         self,
-        function: Callable[[], T],
-        done: Callable[[ThreadJob[T]], None],
+        function: Callable[[], ResultT],
+        done: Callable[[ThreadJob[ResultT]], None],
         watch: Callable[[], None] | None,
     ) -> None:
         self._function, self.on_done, self.periodic_check = function, done, watch
@@ -56,7 +56,7 @@ class ThreadJob(Generic[T]):
         except BaseException as error:  # noqa: BLE001 - `result` raises it on the loop
             self._error = error
 
-    def result(self) -> T:
+    def result(self) -> ResultT:
         """Return the function's result, or raise its exception."""
         if self._error is not None:
             raise self._error

@@ -33,7 +33,7 @@ from raylite.policies.config import Config
 from raylite.policies.errors import Error, LimitExceeded, Overloaded, TransactionLost
 from raylite.policies.query import Query
 
-T = TypeVar("T")
+ConnectionT = TypeVar("ConnectionT")
 
 MAX_OUT_OF_MEMORY_ATTEMPTS: Final = 3
 """The most attempts at a query that runs out of memory, if other queries may be the cause."""
@@ -97,7 +97,7 @@ class MemoryBudget:
         """Return a context manager in which the engine's memory use counts toward the budget."""
         return contextlib.nullcontext()
 
-    def open_connection(self, connect: Callable[[], T]) -> T:
+    def open_connection(self, connect: Callable[[], ConnectionT]) -> ConnectionT:
         """Open a SQLite connection with `connect`, within the memory budget."""
         return connect()
 
@@ -116,7 +116,7 @@ class SharedMemoryBudget(MemoryBudget):
 
     def __init__(self, config: Config) -> None:
         heap = config.sqlite_heap_bytes
-        self._pressure_threshold_bytes, self._heap_abort_threshold_bytes = heap // 2, heap * 3 // 4
+        self._heap_pressure_threshold_bytes, self._heap_abort_threshold_bytes = heap // 2, heap * 3 // 4
         self._min_query_bytes_to_abort = heap // _HEAP_DIVISOR_FOR_MIN_QUERY_TO_ABORT
         # Whatever the settings are, raylite's own queries must be able to return a row of the largest size.
         self._max_result_bytes = (
@@ -207,10 +207,10 @@ class SharedMemoryBudget(MemoryBudget):
         return (
             meter.overlapped_other_query
             and not meter.heap_bytes_when_aborted
-            and apsw.memory_used() >= self._pressure_threshold_bytes
+            and apsw.memory_used() >= self._heap_pressure_threshold_bytes
         )
 
-    def open_connection(self, connect: Callable[[], T]) -> T:
+    def open_connection(self, connect: Callable[[], ConnectionT]) -> ConnectionT:
         """Open a SQLite connection, and retry if running queries have used up the heap."""
         for _ in range(MAX_OUT_OF_MEMORY_ATTEMPTS - 1):
             try:
@@ -227,7 +227,7 @@ class SharedMemoryBudget(MemoryBudget):
         self._enforce_result_memory_limit(meters)
         before, used = self._last_heap_used_bytes, apsw.memory_used()
         self._last_heap_used_bytes = used
-        if used < self._pressure_threshold_bytes or not meters:
+        if used < self._heap_pressure_threshold_bytes or not meters:
             self._meter_of_query_allowed_to_run = None
             for meter in meters:
                 (
@@ -304,7 +304,7 @@ class SharedMemoryBudget(MemoryBudget):
         until = boottime() + min(seconds, _MEMORY_RELEASE_WAIT_SECONDS)
         machine.current_machine.sleep(_MEMORY_POLL_SECONDS)
         while (
-            apsw.memory_used() >= self._pressure_threshold_bytes
+            apsw.memory_used() >= self._heap_pressure_threshold_bytes
             and self._running_query_meters
             and boottime() < until
         ):

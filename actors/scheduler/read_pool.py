@@ -156,7 +156,8 @@ class ReadPool:
             resources.allows_sql_on_event_loop,
         )
         self._free_long_read_connections = [
-            _ReadConnection(open_engine, resources.memory_budget) for _ in range(limits.READ_CONNECTIONS)
+            _ReadConnection(open_engine, resources.memory_budget)
+            for _ in range(limits.MAX_CONCURRENT_SLOW_READS)
         ]
         self._free_short_read_connections = [_ReadConnection(open_engine, resources.memory_budget)]
         self._file, self._subprocess_read_count = (
@@ -181,7 +182,8 @@ class ReadPool:
     def pins_wal(self) -> bool:
         """Whether a read is running that may keep the WAL from restarting for a long time."""
         return (
-            len(self._free_long_read_connections) < limits.READ_CONNECTIONS or self._subprocess_read_count > 0
+            len(self._free_long_read_connections) < limits.MAX_CONCURRENT_SLOW_READS
+            or self._subprocess_read_count > 0
         )
 
     def try_read_on_event_loop(self, query: Query, seconds: float) -> ReadResult | None:

@@ -85,28 +85,28 @@ class ScheduledRequest:
         )
 
 
-R = TypeVar("R", bound=ScheduledRequest)
+RequestT = TypeVar("RequestT", bound=ScheduledRequest)
 
 
-class RequestQueue(Generic[R]):
+class RequestQueue(Generic[RequestT]):
     """A FIFO queue of requests. A request that is still queued at its `queue_deadline` goes to the callback `expired`.
 
     One timer serves the whole queue.
     """
 
-    def __init__(self, expired: Callable[[R], None]) -> None:
+    def __init__(self, expired: Callable[[RequestT], None]) -> None:
         self._on_expired = expired
-        self._requests: OrderedDict[R, None] = OrderedDict()
+        self._requests: OrderedDict[RequestT, None] = OrderedDict()
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._next_expiry_at = math.inf
 
     def __len__(self) -> int:
         return len(self._requests)
 
-    def __iter__(self) -> Iterator[R]:
+    def __iter__(self) -> Iterator[RequestT]:
         return iter(self._requests)
 
-    def push(self, request: R, *, front: bool = False) -> None:
+    def push(self, request: RequestT, *, front: bool = False) -> None:
         """Add a request at the back, or at the front."""
         self._requests[request] = None
         if front:
@@ -114,15 +114,15 @@ class RequestQueue(Generic[R]):
         if request.queue_deadline < self._next_expiry_at:
             self._set_expiry_timer(request.queue_deadline)
 
-    def first(self) -> R | None:
+    def first(self) -> RequestT | None:
         """Return the request at the front without removing it."""
         return next(iter(self._requests), None)
 
-    def remove(self, request: R) -> bool:
+    def remove(self, request: RequestT) -> bool:
         """Remove a request. Return whether it was in this queue."""
         return self._requests.pop(request, True) is None
 
-    def drain(self) -> list[R]:
+    def drain(self) -> list[RequestT]:
         """Remove and return all requests."""
         requests = [*self._requests]
         self._requests.clear()

@@ -23,7 +23,7 @@ MAX_HOST_LONG_READS: Final = 64
 
 Any further read may run for `SLOW_QUERY_THRESHOLD_SECONDS`, and must then wait for a slot.
 """
-LONG_READS_UNTIL_ONE_PER_DATABASE: Final = 16
+HOST_LONG_READ_FAIRNESS_THRESHOLD: Final = 16
 """Once a host runs this many long reads, only a database without a running long read may start one."""
 HOST_SUBPROCESS_READER_COUNT: Final = 4
 """The number of child processes in which a host runs the queries of read-only tokens. Each takes about 25 MB."""
@@ -156,7 +156,7 @@ class SqlResources:
             ),
             memory_budget=memory,
             admission_control=AdmissionControl(sys.maxsize),
-            long_read_slots=FairSemaphore(limits.READ_CONNECTIONS, limits.READ_CONNECTIONS),
+            long_read_slots=FairSemaphore(limits.MAX_CONCURRENT_SLOW_READS, limits.MAX_CONCURRENT_SLOW_READS),
             subprocess_reader_slots=FairSemaphore(len(readers), len(readers)),
             subprocess_readers=readers,
             free_subprocess_readers=[*readers],
@@ -188,7 +188,7 @@ class SqlResources:
             ),
             memory_budget=memory,
             admission_control=AdmissionControl(MAX_HOST_QUERIES_IN_FLIGHT),
-            long_read_slots=FairSemaphore(MAX_HOST_LONG_READS, LONG_READS_UNTIL_ONE_PER_DATABASE),
+            long_read_slots=FairSemaphore(MAX_HOST_LONG_READS, HOST_LONG_READ_FAIRNESS_THRESHOLD),
             subprocess_reader_slots=FairSemaphore(len(readers), limits.MAX_READER_PROCESSES),
             subprocess_readers=readers,
             free_subprocess_readers=[*readers],

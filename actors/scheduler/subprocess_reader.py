@@ -12,7 +12,7 @@ import threading
 import time
 from typing import Final
 
-from raylite.actors.platform.cancellation import cancelled_queries
+from raylite.actors.platform.cancellation import cancelled_query_numbers
 from raylite.actors.platform.child import ChildProcess, MessageChannel
 from raylite.actors.scheduler.subprocess_protocol import (
     FROM_CHILD_CODEC,
@@ -49,7 +49,7 @@ class SubprocessReader:
 
     def __init__(self, config: Config, *, keeps_file_open: bool) -> None:
         self._config, self._keeps_file_open = config, keeps_file_open
-        self._open_file: DatabaseFile | None = None
+        self._file_open_in_child: DatabaseFile | None = None
         self._lock = threading.Lock()
         self._child: ChildProcess | None = None
         self._is_interrupted = self._is_closed = False
@@ -75,7 +75,7 @@ class SubprocessReader:
         with self._lock:
             self._is_interrupted = False
             if self._keeps_file_open:
-                self._open_file = file
+                self._file_open_in_child = file
             try:
                 validate_query(query)  # some invalid values cannot be encoded
                 return self._execute(request, seconds)
@@ -88,7 +88,7 @@ class SubprocessReader:
 
     def close_file(self, file: DatabaseFile) -> None:
         """Kill the child process if it may have this file open. The reader must not be running a query."""
-        if self._open_file == file:
+        if self._file_open_in_child == file:
             with self._lock:
                 self._kill_child()
 
@@ -144,7 +144,7 @@ class SubprocessReader:
     def _raise_if_interrupted(self, query: Query) -> None:
         if self._is_interrupted or self._is_closed:
             raise Interrupted("the query")
-        if query.number in cancelled_queries:
+        if query.number in cancelled_query_numbers:
             raise Cancelled("the query")
 
     def _kill_child(self) -> None:

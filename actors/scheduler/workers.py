@@ -17,7 +17,7 @@ from raylite.actors.scheduler.resources import SqlResources
 from raylite.actors.scheduler.thread_pool import ThreadPoolTenant
 from raylite.policies.errors import Unreachable
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 class DatabaseWorkers:
@@ -47,8 +47,8 @@ class DatabaseWorkers:
 
     def start_job(
         self,
-        function: Callable[[], T],
-        done: Callable[[ThreadJob[T]], None],
+        function: Callable[[], ResultT],
+        done: Callable[[ThreadJob[ResultT]], None],
         watch: Callable[[], None] | None = None,
         *,
         wait: bool = False,
@@ -69,16 +69,18 @@ class DatabaseWorkers:
         self.resources.idle_detector.record_activity(self._on_idle)
         self._thread_pool.start_job(self._thread_pool_tenant, ThreadJob(function, done, watch), wait)
 
-    def run_on_event_loop(self, function: Callable[[], T], done: Callable[[ThreadJob[T]], None]) -> None:
+    def run_on_event_loop(
+        self, function: Callable[[], ResultT], done: Callable[[ThreadJob[ResultT]], None]
+    ) -> None:
         """Run `function` on the event loop, then call `done`. The function must be certain to be short."""
         job, began = ThreadJob(function, done, None), boottime()
         job.run()
         self._thread_pool.add_loop_blocked_time(boottime() - began)
         done(job)
 
-    def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def run(self, function: Callable[[], ResultT]) -> asyncio.Future[ResultT]:
         """Run `function` on a thread and return a future of its result."""
-        future: asyncio.Future[T] = self._loop.create_future()
+        future: asyncio.Future[ResultT] = self._loop.create_future()
         self.start_job(function, lambda job: resolve_future_from_job(future, job))
         return future
 
@@ -120,7 +122,7 @@ class DatabaseWorkers:
             self._thread_pool_tenant.on_callback_error(error)
 
 
-def resolve_future_from_job(future: asyncio.Future[T], job: ThreadJob[T]) -> None:
+def resolve_future_from_job(future: asyncio.Future[ResultT], job: ThreadJob[ResultT]) -> None:
     """Give the job's result or exception to a future, unless the future was cancelled."""
     if future.done():
         return
@@ -140,9 +142,9 @@ class JobQueue:
     def __len__(self) -> int:
         return len(self._jobs)
 
-    def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def run(self, function: Callable[[], ResultT]) -> asyncio.Future[ResultT]:
         """Queue `function` and return a future of its result. A function that is cancelled in the queue never runs."""
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[ResultT] = asyncio.get_running_loop().create_future()
         self._jobs.append((function, future))
         if len(self._jobs) == 1:
             self._start_next()

@@ -25,7 +25,7 @@ from raylite.policies.read_counts import (
 from raylite.policies.sql.fingerprints import without_literals
 from raylite.policies.status import StatementTotals, Work
 
-_LATENCY_BUCKET_EXPONENTS: Final = range(FIRST_LATENCY_BUCKET_LOG2_SECONDS, 7)
+_LATENCY_BUCKETS_LOG2_SECONDS: Final = range(FIRST_LATENCY_BUCKET_LOG2_SECONDS, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""
 MAX_TRACKED_STATEMENTS_WHEN_HOSTED: Final = 64
 """The number of SQL statements whose statistics a hosted database keeps.
@@ -180,7 +180,7 @@ class QueryResponder:
             yield f"raylite_{name}_total", getattr(self.query_totals, name), ""
         yield "raylite_query_seconds_sum", self.query_totals.seconds, ""
         yield "raylite_query_seconds_count", self._latency_histogram.total(), ""
-        for bound in _LATENCY_BUCKET_EXPONENTS:
+        for bound in _LATENCY_BUCKETS_LOG2_SECONDS:
             shorter = sum(count for exponent, count in self._latency_histogram.items() if exponent <= bound)
             yield "raylite_query_seconds_bucket", shorter, f"{2.0**bound:g}"
         yield (

@@ -134,17 +134,17 @@ _CASE_SENSITIVE_LIKE_PRAGMA: Final = "case_sensitive_like"
 _PRAGMA_OFF_VALUES: Final = ("off", "0", "false", "no")
 _FORBIDDEN_FUNCTIONS: Final = frozenset({"load_extension", "fts3_tokenizer", "readfile", "writefile", "edit"})
 _CACHEABLE_SQL_PREFIXES: Final = ("SE", "I", "U", "DE", "W", "REP")
-_SPACE_OR_COMMENT: Final = r"(?:[\s;\ufeff]|--[^\n]*\n|/\*(?>(?:[^*]|\*(?!/))*)\*/)"
+_SPACE_OR_COMMENT_REGEX: Final = r"(?:[\s;\ufeff]|--[^\n]*\n|/\*(?>(?:[^*]|\*(?!/))*)\*/)"
 """A regular expression for one space, semicolon or SQL comment.
 
 Patterns repeat it in an atomic group, so that matching takes linear time.
 """
-_VACUUM_PATTERN: Final = re.compile(rf"(?>{_SPACE_OR_COMMENT}*)VACUUM\b", re.IGNORECASE)
+_VACUUM_PATTERN: Final = re.compile(rf"(?>{_SPACE_OR_COMMENT_REGEX}*)VACUUM\b", re.IGNORECASE)
 _ROW_CHANGE_PATTERN: Final = re.compile(
-    rf"(?>{_SPACE_OR_COMMENT}*)(?:INSERT|UPDATE|DELETE|REPLACE|WITH)\b", re.IGNORECASE
+    rf"(?>{_SPACE_OR_COMMENT_REGEX}*)(?:INSERT|UPDATE|DELETE|REPLACE|WITH)\b", re.IGNORECASE
 )
 _TRIGGER_DDL_PATTERN: Final = re.compile(
-    rf"(?>{_SPACE_OR_COMMENT}*)(?:CREATE|DROP)(?>{_SPACE_OR_COMMENT}+)TRIGGER\b", re.IGNORECASE
+    rf"(?>{_SPACE_OR_COMMENT_REGEX}*)(?:CREATE|DROP)(?>{_SPACE_OR_COMMENT_REGEX}+)TRIGGER\b", re.IGNORECASE
 )
 
 

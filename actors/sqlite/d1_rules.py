@@ -28,22 +28,22 @@ D1_SQLITE_LIMITS: Final[dict[int, int]] = {
 
 _NO_ARGUMENT_PATTERN: Final = re.compile(r"(?!)")
 _ANY_ARGUMENT_PATTERN: Final = re.compile(r".*", re.DOTALL)
-_BOOLEAN_ARGUMENT: Final = re.compile(r"0|1|on|off|yes|no|true|false", re.IGNORECASE)
-_NUMBER_ARGUMENT: Final = re.compile(r"-?\d+")
+_BOOLEAN_ARGUMENT_PATTERN: Final = re.compile(r"0|1|on|off|yes|no|true|false", re.IGNORECASE)
+_INTEGER_ARGUMENT_PATTERN: Final = re.compile(r"-?\d+")
 
 _PRAGMAS_WITH_OPTIONAL_ARGUMENT: Final[dict[str, re.Pattern[str]]] = {
     "data_version": _NO_ARGUMENT_PATTERN,
     "page_size": _NO_ARGUMENT_PATTERN,
-    "defer_foreign_keys": _BOOLEAN_ARGUMENT,
-    "foreign_keys": _BOOLEAN_ARGUMENT,
-    "ignore_check_constraints": _BOOLEAN_ARGUMENT,
-    "legacy_alter_table": _BOOLEAN_ARGUMENT,
-    "recursive_triggers": _BOOLEAN_ARGUMENT,
-    "reverse_unordered_selects": _BOOLEAN_ARGUMENT,
+    "defer_foreign_keys": _BOOLEAN_ARGUMENT_PATTERN,
+    "foreign_keys": _BOOLEAN_ARGUMENT_PATTERN,
+    "ignore_check_constraints": _BOOLEAN_ARGUMENT_PATTERN,
+    "legacy_alter_table": _BOOLEAN_ARGUMENT_PATTERN,
+    "recursive_triggers": _BOOLEAN_ARGUMENT_PATTERN,
+    "reverse_unordered_selects": _BOOLEAN_ARGUMENT_PATTERN,
     "foreign_key_check": _ANY_ARGUMENT_PATTERN,
     "quick_check": _ANY_ARGUMENT_PATTERN,
     "table_list": _ANY_ARGUMENT_PATTERN,
-    "optimize": _NUMBER_ARGUMENT,
+    "optimize": _INTEGER_ARGUMENT_PATTERN,
 }
 """The PRAGMAs whose argument is optional, each with the pattern of the arguments that it accepts."""
 _PRAGMAS_WITH_REQUIRED_ARGUMENT: Final = frozenset(

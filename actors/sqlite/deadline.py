@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from raylite.actors.platform.cancellation import cancelled_queries
+from raylite.actors.platform.cancellation import cancelled_query_numbers
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies.errors import Cancelled, Error, LimitExceeded
@@ -63,7 +63,7 @@ class QueryDeadline:
         """Raise if the query has timed out, or was cancelled or interrupted. Called before each statement."""
         if self.stop_error is not None:
             raise self.stop_error
-        if self._query_cancellation_id in cancelled_queries:
+        if self._query_cancellation_id in cancelled_query_numbers:
             raise Cancelled("the query")
         if now > self.ends_at:
             raise self._timeout_error()
@@ -75,7 +75,7 @@ class QueryDeadline:
         """
         if self.pause_under_memory_pressure is not None:
             self.pause_under_memory_pressure()
-        if self._query_cancellation_id in cancelled_queries:
+        if self._query_cancellation_id in cancelled_query_numbers:
             self.stop_error = Cancelled("the query")
             return True
         if (check := self.raise_if_job_aborted or self.raise_if_cursor_closed) is not None:

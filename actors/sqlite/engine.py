@@ -104,7 +104,7 @@ ExtensionFactories = Sequence[Callable[["Engine"], EngineExtension]]
 """The factories, usually classes, that create an engine's extensions, such as the change feed recorder."""
 TransactionJob = Callable[[], None]
 """A function that writes through the engine's connection, inside a transaction that the engine has opened."""
-E = TypeVar("E", bound=EngineExtension)
+ExtensionT = TypeVar("ExtensionT", bound=EngineExtension)
 
 
 class Engine:
@@ -454,7 +454,7 @@ class Engine:
 
     # Extensions and jobs
 
-    def get_extension(self, kind: type[E]) -> E:
+    def get_extension(self, kind: type[ExtensionT]) -> ExtensionT:
         """Return the extension of this class. Raise `LookupError` if the engine was not given one."""
         for extension in self._extensions:
             if isinstance(extension, kind):

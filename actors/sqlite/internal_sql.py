@@ -17,20 +17,20 @@ from raylite.policies.query import Value
 
 _MAX_STATEMENT_ATTEMPTS: Final = 3
 _OUT_OF_MEMORY_RETRY_SECONDS: Final = 0.05
-_CACHE_KEY_SECRET: Final = secrets.token_hex(8)
+_SECRET_SQL_SUFFIX: Final = secrets.token_hex(8)
 """A random token that keeps a user's SQL from matching an internal statement in the statement cache."""
-BEGIN_SQL: Final = f"BEGIN IMMEDIATE -- {_CACHE_KEY_SECRET}"
-COMMIT_SQL: Final = f"COMMIT -- {_CACHE_KEY_SECRET}"
-SAVEPOINT_SQL: Final = f"SAVEPOINT s_{_CACHE_KEY_SECRET}"
-RELEASE_SAVEPOINT_SQL: Final = f"RELEASE s_{_CACHE_KEY_SECRET}"
-ROLLBACK_TO_SAVEPOINT_SQL: Final = f"ROLLBACK TO s_{_CACHE_KEY_SECRET}"
-BEGIN_SUBTRANSACTION_SQL: Final = f"SAVEPOINT c_{_CACHE_KEY_SECRET}"
-RELEASE_SUBTRANSACTION_SQL: Final = f"RELEASE c_{_CACHE_KEY_SECRET}"
-ROLLBACK_SUBTRANSACTION_SQL: Final = f"ROLLBACK TO c_{_CACHE_KEY_SECRET}"
-PAGE_COUNT_SQL: Final = f"PRAGMA page_count -- {_CACHE_KEY_SECRET}"
-FREELIST_COUNT_SQL: Final = f"PRAGMA freelist_count -- {_CACHE_KEY_SECRET}"
-SCHEMA_VERSION_SQL: Final = f"PRAGMA schema_version -- {_CACHE_KEY_SECRET}"
-_RELOAD_SCHEMA_SQL: Final = f"SELECT 1 FROM sqlite_schema LIMIT 0 -- {_CACHE_KEY_SECRET}"
+BEGIN_SQL: Final = f"BEGIN IMMEDIATE -- {_SECRET_SQL_SUFFIX}"
+COMMIT_SQL: Final = f"COMMIT -- {_SECRET_SQL_SUFFIX}"
+SAVEPOINT_SQL: Final = f"SAVEPOINT s_{_SECRET_SQL_SUFFIX}"
+RELEASE_SAVEPOINT_SQL: Final = f"RELEASE s_{_SECRET_SQL_SUFFIX}"
+ROLLBACK_TO_SAVEPOINT_SQL: Final = f"ROLLBACK TO s_{_SECRET_SQL_SUFFIX}"
+BEGIN_SUBTRANSACTION_SQL: Final = f"SAVEPOINT c_{_SECRET_SQL_SUFFIX}"
+RELEASE_SUBTRANSACTION_SQL: Final = f"RELEASE c_{_SECRET_SQL_SUFFIX}"
+ROLLBACK_SUBTRANSACTION_SQL: Final = f"ROLLBACK TO c_{_SECRET_SQL_SUFFIX}"
+PAGE_COUNT_SQL: Final = f"PRAGMA page_count -- {_SECRET_SQL_SUFFIX}"
+FREELIST_COUNT_SQL: Final = f"PRAGMA freelist_count -- {_SECRET_SQL_SUFFIX}"
+SCHEMA_VERSION_SQL: Final = f"PRAGMA schema_version -- {_SECRET_SQL_SUFFIX}"
+_RELOAD_SCHEMA_SQL: Final = f"SELECT 1 FROM sqlite_schema LIMIT 0 -- {_SECRET_SQL_SUFFIX}"
 _CACHEABLE_STATEMENTS: Final = frozenset(
     (
         BEGIN_SQL,
@@ -50,7 +50,7 @@ def add_secret_cache_comment(sql: str) -> str:
 
     A cached statement skips the authorizer, so no user must be able to send the same text.
     """
-    return f"{sql} -- {_CACHE_KEY_SECRET}"
+    return f"{sql} -- {_SECRET_SQL_SUFFIX}"
 
 
 class InternalSql:
@@ -78,7 +78,7 @@ class InternalSql:
         """
         self._authorizer.is_bypassed = True
         try:
-            return list(self._connection.execute(sql, params, can_cache=sql.endswith(_CACHE_KEY_SECRET)))
+            return list(self._connection.execute(sql, params, can_cache=sql.endswith(_SECRET_SQL_SUFFIX)))
         finally:
             self._authorizer.is_bypassed = False
 

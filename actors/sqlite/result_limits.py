@@ -22,7 +22,7 @@ _MIN_ROW_BYTES: Final = 128
 """The minimum size that is charged for a row in a result batch. Python needs about this much memory for any row."""
 _STATEMENT_OVERHEAD_BYTES: Final = 256
 """The size charged for each statement of a script, in addition to its rows."""
-_UNCOUNTED_COLUMN_NAME_CHARACTERS: Final = 4096
+_MAX_UNCOUNTED_COLUMN_NAME_CHARACTERS: Final = 4096
 """Column names count toward the result size once their total length exceeds this."""
 _WIDE_RESULT_COLUMN_THRESHOLD: Final = 32
 """The number of result columns above which the size limit of each value is lowered."""
@@ -43,14 +43,14 @@ class ResultLimits:
         self._connection, self._deadline, self._config = connection, deadline, config
         self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
         self.rows = self.used_bytes = self._column_name_bytes_per_row = 0
-        self._is_d1 = self.has_many_columns = False
+        self._applies_d1_limits = self.has_many_columns = False
 
     def start(self) -> None:
         """Reset the counts for a new query."""
         if self.has_many_columns:  # the previous query failed before it returned rows
             self.restore_value_size_limit()
         self.rows = self.used_bytes = self._column_name_bytes_per_row = 0
-        self._max_rows, self._max_bytes, self._is_d1 = (
+        self._max_rows, self._max_bytes, self._applies_d1_limits = (
             self._config.result_rows,
             self._config.result_bytes,
             False,
@@ -79,7 +79,7 @@ class ResultLimits:
 
     def apply_d1_limits(self) -> None:
         """Apply the result size limits of the Cloudflare D1-compatible HTTP API to the current query."""
-        self._max_bytes, self._is_d1 = min(self._max_bytes, limits.D1_RESULT_BYTES), True
+        self._max_bytes, self._applies_d1_limits = min(self._max_bytes, limits.D1_RESULT_BYTES), True
 
     def add_script_statement(self) -> None:
         """Count a script's next statement before it runs. Raise `LimitExceeded` if the results are too large."""
@@ -97,12 +97,12 @@ class ResultLimits:
         self._column_name_bytes_per_row = 0
         if (
             count <= _WIDE_RESULT_COLUMN_THRESHOLD
-            and names <= _UNCOUNTED_COLUMN_NAME_CHARACTERS
+            and names <= _MAX_UNCOUNTED_COLUMN_NAME_CHARACTERS
             and not self.has_many_columns
         ):
             return
         self.has_many_columns = count > _WIDE_RESULT_COLUMN_THRESHOLD
-        if self._is_d1:  # D1's responses repeat the names in every row
+        if self._applies_d1_limits:  # D1's responses repeat the names in every row
             self._column_name_bytes_per_row = names
         most = (
             max(1 << 20, _WIDE_RESULT_COLUMN_THRESHOLD * limits.VALUE_BYTES // count)

@@ -24,7 +24,7 @@ from raylite.policies.status import DatabaseFileCheck
 _PAGES_PER_BACKUP_STEP: Final = 256
 _CLOSE_POLL_SECONDS: Final = 0.01
 _HEADER_FORMAT_VERSIONS_OFFSET: Final = 18
-_ROLLBACK_JOURNAL_VERSIONS: Final = bytes((1, 1))
+_ROLLBACK_JOURNAL_FORMAT_VERSIONS: Final = bytes((1, 1))
 """The header's write and read versions in a database that is not in WAL mode (https://sqlite.org/fileformat2.html)."""
 
 
@@ -80,7 +80,7 @@ class Snapshot:
         `Overloaded` if concurrent writes grow the WAL to its limit. After an error, `target` is unusable.
         """
         self._copy_pages_and_close(target, on_progress)
-        _write_at_offset(target, _HEADER_FORMAT_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_VERSIONS)
+        _write_at_offset(target, _HEADER_FORMAT_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_FORMAT_VERSIONS)
 
     def clone(self, target: Path) -> None:
         """Copy the database to `target` byte for byte, and close the snapshot. This blocks.

@@ -38,13 +38,13 @@ class StatementCache(dict[str, CompiledStatement]):
 
     def __init__(self, statements: int = STATEMENT_CACHE_SIZE) -> None:
         super().__init__()
-        self._capacity = statements // 2  # stay well within APSW's cache
+        self._max_statements = statements // 2  # stay well within APSW's cache
 
     def add(self, sql: str, compiled: CompiledStatement) -> None:
         """Cache a statement that APSW has just cached, if it is a short query or row change."""
         # A REINDEX with nothing to do is read-only and has no columns, but may write the next time.
         is_plain = compiled.has_exact_change_count and (compiled.columns or not compiled.readonly)
-        if is_plain and len(sql) <= limits.CACHED_SQL_CHARACTERS:
-            if len(self) >= self._capacity:
+        if is_plain and len(sql) <= limits.MAX_CACHED_SQL_CHARACTERS:
+            if len(self) >= self._max_statements:
                 self.clear()
             self[sql] = compiled

@@ -26,7 +26,7 @@ from raylite.policies.quorum import Members
 from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
 from raylite.policies.versions import check_stored_version
 
-T = TypeVar("T")
+FileContentT = TypeVar("FileContentT")
 
 
 class JournalDirectory(msgspec.Struct, frozen=True):
@@ -307,7 +307,7 @@ class DataDirectory:
         found = [_read_journal_directory(folder / name, int(name)) for name in names if name.isdecimal()]
         return tuple(one for one in found if one is not None)
 
-    def _read_json_file(self, name: str, kind: type[T]) -> T | None:
+    def _read_json_file(self, name: str, kind: type[FileContentT]) -> FileContentT | None:
         path = self.path / name
         if not path.exists():
             return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 
 from raylite.actors.platform.paths import node_data_directory
-from raylite.actors.storage.mounts import format_network_warning, network_file_system_type
+from raylite.actors.storage.mounts import network_file_system_type, network_file_system_warning
 from raylite.actors.stream import ports
 from raylite.policies.port_range import MIN_PORTS_IN_RANGE, parse_port_range
 from raylite.policies.system import Settings
@@ -34,4 +34,4 @@ def inspect_ports_and_file_system(settings: Settings, host: str) -> tuple[str, s
 
 def warn_of_network_disk(directory: str, kind: str) -> None:
     """Warn that a data directory is on a network file system of this type."""
-    warnings.warn(format_network_warning(directory, kind), RuntimeWarning, stacklevel=3)
+    warnings.warn(network_file_system_warning(directory, kind), RuntimeWarning, stacklevel=3)

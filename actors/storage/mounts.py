@@ -37,7 +37,7 @@ def network_file_system_type(path: Path) -> str:
     return kind if kind in _NETWORK_FILE_SYSTEM_TYPES else ""
 
 
-def format_network_warning(directory: str, kind: str) -> str:
+def network_file_system_warning(directory: str, kind: str) -> str:
     """Return the warning for a data directory on a network file system of this type."""
     return (
         f"The data directory {directory} is on a network file system ({kind}). raylite needs the locks and shared "

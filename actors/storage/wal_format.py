@@ -72,7 +72,7 @@ FRAMES_PER_IO_BATCH: Final = 256
 """The number of WAL frames that are read or written at once, which is about one mebibyte."""
 
 _MAGIC: Final = 0x377F0682
-_VERSION: Final = 3_007_000
+_WAL_FORMAT_VERSION: Final = 3_007_000
 _UINT32_MASK: Final = 0xFFFFFFFF
 _WAL_HEADER_STRUCT = struct.Struct(">IIII8sII")
 FRAME_HEADER_STRUCT: Final = struct.Struct(">II8sII")
@@ -98,7 +98,7 @@ class WalHeader(msgspec.Struct, frozen=True):
         """Return the encoded header and its checksum, from which the first frame's checksum continues."""
         magic = _MAGIC | (self.checksum_byte_order == "big")
         head = _WAL_HEADER_STRUCT.pack(
-            magic, _VERSION, PAGE_SIZE, self.checkpoint_sequence, self.salts, 0, 0
+            magic, _WAL_FORMAT_VERSION, PAGE_SIZE, self.checkpoint_sequence, self.salts, 0, 0
         )[:-8]
         total = checksum(head, (0, 0), self.checksum_byte_order)
         return head + _CHECKSUM_STRUCT.pack(*total), total
@@ -111,7 +111,7 @@ class WalHeader(msgspec.Struct, frozen=True):
                 "a SQLite WAL file", "header", f"header has {len(encoded)} bytes, expected {HEADER_BYTES}"
             )
         magic, version, page_size, checkpoint, salts, *total = _WAL_HEADER_STRUCT.unpack(encoded)
-        if magic & ~1 != _MAGIC or version != _VERSION or page_size != PAGE_SIZE:
+        if magic & ~1 != _MAGIC or version != _WAL_FORMAT_VERSION or page_size != PAGE_SIZE:
             raise Corrupt(
                 "a SQLite WAL file",
                 "header",

@@ -44,7 +44,7 @@ class BlockingConnection:
         """Connect within `seconds`. Raise `Unauthorized` for a wrong key, and `Unreachable` for other failures."""
         self._actor_name, self._creator_pid, self._last_request_number = endpoint.actor, os.getpid(), 0
         self._simulated_delay_seconds = distance(identity.region, endpoint.region) if distance else 0.0
-        self._frame_parser = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
+        self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
         self._deadline = boottime() + seconds
         try:
             unix_socket = (

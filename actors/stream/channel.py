@@ -21,7 +21,7 @@ from raylite.actors.stream.codec import ProtocolViolation
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 
-FLOW_CONTROL_WINDOW_BYTES: Final = limits.PEER_INFLIGHT_BYTES
+FLOW_CONTROL_WINDOW_BYTES: Final = limits.MAX_INFLIGHT_BYTES_PER_PEER
 """A channel's flow control window: the bytes that it may send before the peer has read them.
 
 A smaller window would slow replication between regions.

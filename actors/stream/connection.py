@@ -44,7 +44,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, NoReply, OutcomeUnknown, Overloaded, Unreachable
 from raylite.policies.query import Failure, error_from_failure, error_to_failure
 
-_T = TypeVar("_T")
+_ReplyT = TypeVar("_ReplyT")
 HandlerResult = Awaitable[Payload | None] | Payload | None
 RequestHandler = Callable[["Connection", Payload], HandlerResult]
 """Handles one request without blocking, and returns the reply, an awaitable of it, or None for an empty reply.
@@ -55,7 +55,7 @@ A raylite error that it raises becomes the reply. Any other exception ends the c
 ReplyCallback = Callable[[Payload | Error | None], None]
 """A callback that receives a request's reply, its error, or None for an empty reply."""
 CrashCallback = Callable[[BaseException], None]
-Buffer = bytes | bytearray | memoryview
+BytesLike = bytes | bytearray | memoryview
 _TIMER_RESOLUTION_SECONDS = 0.001
 """The resolution of uvloop's timers. A delayed write may be sent this much early, together with earlier ones."""
 
@@ -177,7 +177,7 @@ class SendBuffer:
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
             self.flush()
 
-    def queue_encoded_frame(self, kind: int, number: int, payload: Buffer) -> None:
+    def queue_encoded_frame(self, kind: int, number: int, payload: BytesLike) -> None:
         """Queue a frame whose payload is already encoded. The caller, a multiplexed socket, must then call `flush`."""
         append_frame(self._buffer, kind, number, payload)
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
@@ -231,16 +231,16 @@ class SendBuffer:
             self._start_delay_timer()
 
 
-class DeferredReply(asyncio.Future[_T]):
+class DeferredReply(asyncio.Future[_ReplyT]):
     """A future that a handler returns in place of a reply. The connection sends the reply as soon as it is resolved.
 
     Other callers can await it like any future. The connection sets `send_callback`, which avoids a turn of the event
     loop.
     """
 
-    send_callback: Callable[[_T], None] | None = None
+    send_callback: Callable[[_ReplyT], None] | None = None
 
-    def resolve(self, reply: _T) -> None:
+    def resolve(self, reply: _ReplyT) -> None:
         """Set the reply and send it, unless the future is already done."""
         if not self.done():
             self.set_result(reply)
@@ -566,7 +566,7 @@ class Connection(asyncio.Protocol):
         except Exception as raised:  # noqa: BLE001 - a callback's bug goes to on_crash, not into the event loop
             self._abort_and_report_crash(raised)
 
-    async def _wait_with_timeout(self, waiting: asyncio.Future[_T], seconds: float) -> _T:
+    async def _wait_with_timeout(self, waiting: asyncio.Future[_ReplyT], seconds: float) -> _ReplyT:
         timeout_error = NoReply(self.peer.actor_name, f"no reply within {seconds:g} s")
         timer = self._loop.call_later(seconds, _fail_future_if_pending, waiting, timeout_error)
         try:
@@ -670,6 +670,6 @@ def stopped_before_reply_error() -> NoReply:
     return NoReply("the actor stopped before it responded", "it had already started to run the request")
 
 
-def _fail_future_if_pending(waiting: asyncio.Future[_T], error: Error) -> None:
+def _fail_future_if_pending(waiting: asyncio.Future[_ReplyT], error: Error) -> None:
     if not waiting.done():
         waiting.set_exception(error)

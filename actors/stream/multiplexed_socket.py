@@ -17,13 +17,13 @@ from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.stream import channel_codec as wire
 from raylite.actors.stream.channel import MultiplexedChannel
 from raylite.actors.stream.codec import PING, PONG, FrameParser, ProtocolViolation
-from raylite.actors.stream.connection import Buffer, Connection, SendBuffer, WriteBatcher
+from raylite.actors.stream.connection import BytesLike, Connection, SendBuffer, WriteBatcher
 from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.handshake import Peer
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
-C = TypeVar("C", bound=Connection)
+_ConnectionT = TypeVar("_ConnectionT", bound=Connection)
 ActorLookup = Callable[[str], LocalActor | None]
 """A callback that looks up an actor of this process by name. It returns None unless the actor accepts connections."""
 
@@ -92,7 +92,7 @@ class MultiplexedSocket(asyncio.Protocol):
         """The number of open channels."""
         return len(self._channels)
 
-    async def open_channel(self, actor: str, caller: LocalActor, kind: type[C]) -> C:
+    async def open_channel(self, actor: str, caller: LocalActor, kind: type[_ConnectionT]) -> _ConnectionT:
         """Return a connection of the class `kind` to an actor in the peer's process, or raise `Unreachable`.
 
         Connecting to a hosted primary or replica takes one round trip. Connecting to the peer itself takes none.
@@ -163,7 +163,7 @@ class MultiplexedSocket(asyncio.Protocol):
         """Whether the socket's send buffer is full, so that channels must buffer their data."""
         return self._send_buffer.is_writing_paused
 
-    def send_frame(self, kind: int, number: int, payload: Buffer = b"") -> None:
+    def send_frame(self, kind: int, number: int, payload: BytesLike = b"") -> None:
         """Queue a frame for the next flush."""
         if self._close_reason is None:
             self._send_buffer.queue_encoded_frame(kind, number, payload)
@@ -307,7 +307,9 @@ class MultiplexedSocket(asyncio.Protocol):
             )
             self.send_frame(wire.ACCEPT, number)
 
-    def _attach_connection(self, number: int, local_actor: LocalActor, peer: Peer, kind: type[C]) -> C:
+    def _attach_connection(
+        self, number: int, local_actor: LocalActor, peer: Peer, kind: type[_ConnectionT]
+    ) -> _ConnectionT:
         channel = self._channels[number] = MultiplexedChannel(self, number)
         frames = FrameParser(limits.MAX_FRAME_BYTES)
         connection = kind(

@@ -132,7 +132,7 @@ class Server:
         self._no_free_port_error: Unreachable | None = None
         self._wait_for_free_port_task: asyncio.Task[None] | None = None
         self.failed_handshake_count = 0
-        self._local_actor, self._connection_factory, self._find_guest = (
+        self._local_actor, self._connection_factory, self._find_hosted_actor = (
             local_actor,
             factory,
             find_guest,
@@ -299,7 +299,7 @@ class Server:
         if own.connections.is_fenced:
             return None
         try:
-            local_actor = own if actor == own.identity.actor_name else self._find_guest(actor)
+            local_actor = own if actor == own.identity.actor_name else self._find_hosted_actor(actor)
         except Exception as error:  # noqa: BLE001 - a host's bug goes to on_crash, not into the event loop
             own.on_crash(error)
             return None
@@ -319,7 +319,7 @@ class _ServerHandshakeProtocol(asyncio.Protocol):
 
     def __init__(self, server: Server, identity: Identity) -> None:
         self._server = server
-        self._frame_parser = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
+        self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
         self._handshake = ServerHandshake(identity, server.identity_of)
         self._transport: asyncio.Transport | None = None
         self._handshake_timeout_timer: asyncio.TimerHandle | None = None
@@ -458,7 +458,7 @@ class _ClientHandshakeProtocol(asyncio.Protocol, Generic[_ProtocolT]):
         self._handshake, self._endpoint = handshake, endpoint
         self._create_protocol: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT] = opened
         self._ready_future: asyncio.Future[_ProtocolT] = ready
-        self._frame_parser = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
+        self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -23,7 +23,7 @@ _PRIMARY_SPECIFIC_ERRORS: Final = (Corrupt, Unavailable)
 """Errors that are due to this primary and not to the query, so that another primary may still run the query."""
 
 
-_EMPTY_RESULT_BYTES: Final = 64
+_RESULT_OVERHEAD_BYTES: Final = 64
 """The approximate encoded size of a result without rows."""
 
 
@@ -48,7 +48,7 @@ class _StoredWriteOutcome(msgspec.Struct, frozen=True, array_like=True):
 def encode_outcome(execution: ExecutionResult) -> bytes:
     """Encode a write's result or error for the log. A result above `OUTCOME_BYTES` becomes `OutcomeNotKept`."""
     results, error = execution.results, execution.error
-    size = sum([_EMPTY_RESULT_BYTES + sum(map(len, one.columns)) for one in results])
+    size = sum([_RESULT_OVERHEAD_BYTES + sum(map(len, one.columns)) for one in results])
     for row in chain.from_iterable([one.rows for one in results]):
         size += row_bytes(row)
         if size > OUTCOME_BYTES:

@@ -32,7 +32,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded, TransactionLost, Unreachable
 from raylite.policies.query import Mode
 
-T = TypeVar("T")
+_ResultT = TypeVar("_ResultT")
 
 
 class WriterState(enum.IntEnum):
@@ -189,12 +189,12 @@ class Writer:
             self._owner.fail_request(job, error)
             self.start_next_job_soon()
 
-    def run_maintenance(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def run_maintenance(self, function: Callable[[], _ResultT]) -> asyncio.Future[_ResultT]:
         """Queue maintenance, such as a checkpoint, ahead of clients' jobs, and return a future of its result.
 
         Maintenance is never rejected because of load.
         """
-        future: asyncio.Future[T] = self._loop.create_future()
+        future: asyncio.Future[_ResultT] = self._loop.create_future()
         if self.state is WriterState.CLOSED:
             future.set_exception(self._closed_error())
         else:
@@ -378,12 +378,12 @@ class Writer:
     def _run_on_write_connection(
         self,
         jobs: Sequence[WriteJob],
-        function: Callable[[], T],
-        ended: Callable[[ThreadJob[T]], None],
+        function: Callable[[], _ResultT],
+        ended: Callable[[ThreadJob[_ResultT]], None],
         *,
         inline: bool = False,
     ) -> None:
-        def done(work: ThreadJob[T]) -> None:
+        def done(work: ThreadJob[_ResultT]) -> None:
             self._running_jobs = None
             self._chunk_handoff.flush()  # new log entries reach the core before the responses that wait for them
             if not self._file.engine.in_transaction:
@@ -411,7 +411,7 @@ class Writer:
             return
         if wal_refusal is None or result.execution_result.error is not wal_refusal:
             self._owner.on_write_finished(job, result)
-        elif self._requeue(job):
+        elif self._prepare_for_requeue(job):
             self._awaiting_checkpoint_queue.push(job)
 
     def _on_group_ended(self, group: JobGroup, work: ThreadJob[None]) -> None:
@@ -435,11 +435,11 @@ class Writer:
 
     def _requeue_at_front(self, last_first: Sequence[WriteJob]) -> None:
         for job in last_first:
-            if self._requeue(job):
+            if self._prepare_for_requeue(job):
                 job.group_commit_wait_deadline = 0.0
                 self._queue.push(job, front=True)
 
-    def _requeue(self, job: WriteJob) -> bool:
+    def _prepare_for_requeue(self, job: WriteJob) -> bool:
         if job.is_finished:
             return False
         job.apply_event(RequestEvent.REQUEUE)

@@ -38,7 +38,7 @@ class Error(Exception):
         rest = [part for part in (self.outcome, self.advice) if part]
         return " ".join([f"{self.summary.removesuffix('.')}.", *rest]) if rest else self.summary
 
-    def _advise(self, advice: str) -> None:
+    def _set_advice(self, advice: str) -> None:
         """Replace the class's default advice. It becomes the last field, so that it travels with the error."""
         if advice:
             self.advice = advice

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raylite.policies.errors.base import Error
-from raylite.policies.errors.name_rules import broken_rule, is_database_id
+from raylite.policies.errors.name_rules import is_database_id, violated_name_rule
 
-_NOT_APPLIED = "Nothing was applied."
+_NOT_APPLIED_MESSAGE = "Nothing was applied."
 
 
 class Invalid(Error):
@@ -23,7 +23,7 @@ class StatementError(Invalid):
         offset: The position of the error in the SQL, or -1 if SQLite gave none.
     """
 
-    outcome = _NOT_APPLIED
+    outcome = _NOT_APPLIED_MESSAGE
 
     def __init__(self, message: str, code: int = 1, offset: int = -1) -> None:
         super().__init__(message, code, offset)
@@ -51,7 +51,7 @@ class NotAllowed(Invalid):
         instead: Advice on what to do instead of the rejected operation.
     """
 
-    outcome = _NOT_APPLIED
+    outcome = _NOT_APPLIED_MESSAGE
 
     def __init__(self, what: str, instead: str) -> None:
         super().__init__(what, instead)
@@ -68,12 +68,12 @@ class ParameterError(Invalid):
         message: What is wrong with the argument.
     """
 
-    outcome = _NOT_APPLIED
+    outcome = _NOT_APPLIED_MESSAGE
 
     def __init__(self, message: str, advice: str = "") -> None:
         super().__init__(message)
         self.message = message
-        self._advise(advice)
+        self._set_advice(advice)
 
     def _describe(self) -> str:
         return self.message
@@ -90,13 +90,13 @@ class LimitExceeded(Invalid):
     """
 
     http_status = 413
-    outcome = _NOT_APPLIED
+    outcome = _NOT_APPLIED_MESSAGE
     advice = "Split the work into smaller requests."
 
     def __init__(self, what: str, size: int | float, limit: int | float, unit: str, advice: str = "") -> None:
         super().__init__(what, size, limit, unit)
         self.what, self.size, self.limit, self.unit = what, size, limit, unit
-        self._advise(advice)
+        self._set_advice(advice)
 
     def _describe(self) -> str:
         return f"{self.what} is over the limit: {self.size:,} {self.unit} (limit: {self.limit:,})"
@@ -111,7 +111,7 @@ class Cancelled(Invalid):
         what: The query or transaction that was cancelled.
     """
 
-    outcome = _NOT_APPLIED
+    outcome = _NOT_APPLIED_MESSAGE
 
     def __init__(self, what: str) -> None:
         super().__init__(what)
@@ -132,12 +132,12 @@ class FunctionError(Invalid):
         traceback: The traceback in the function's process, or "".
     """
 
-    outcome = _NOT_APPLIED
+    outcome = _NOT_APPLIED_MESSAGE
 
     def __init__(self, function: str, reason: str, traceback: str = "", advice: str = "") -> None:
         super().__init__(function, reason, traceback)
         self.function, self.reason, self.traceback = function, reason, traceback
-        self._advise(advice)
+        self._set_advice(advice)
 
     def _describe(self) -> str:
         return f"the function {self.function} {self.reason}"
@@ -160,7 +160,7 @@ class BookmarkError(Invalid):
     def __init__(self, bookmark: str, reason: str, advice: str = "") -> None:
         super().__init__(bookmark, reason)
         self.bookmark, self.reason = bookmark, reason
-        self._advise(advice)
+        self._set_advice(advice)
 
     def _describe(self) -> str:
         return f"bookmark {self.bookmark!r} {self.reason}"
@@ -182,7 +182,7 @@ class ChangeCursorError(Invalid):
     def __init__(self, cursor: str, reason: str, advice: str = "") -> None:
         super().__init__(cursor, reason)
         self.cursor, self.reason = cursor, reason
-        self._advise(advice)
+        self._set_advice(advice)
 
     def _describe(self) -> str:
         return f"the change feed cursor {self.cursor!r} {self.reason}"
@@ -205,7 +205,7 @@ class DatabaseNotFound(Invalid):
             self.advice = "Connect again to use the new database."
         elif is_database_id(name):
             self.advice = "See `raylite list` for existing databases."
-        elif rule := broken_rule(name):
+        elif rule := violated_name_rule(name):
             self.advice = f"That is not a valid name: {rule}. See `raylite list` for existing databases."
         else:
             self.advice = f"See `raylite list` for existing databases, or run `raylite create {name}`."

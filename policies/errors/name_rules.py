@@ -10,20 +10,22 @@ from typing import Final
 
 NAME_CHARACTERS: Final = 64
 
-_DATABASE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
-_ID: Final = re.compile(r"[0-9a-f]{32}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_DATABASE_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
+_DATABASE_ID_PATTERN: Final = re.compile(
+    r"[0-9a-f]{32}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE
+)
 
 
 def is_database_id(text: str) -> bool:
     """Return whether the text has the form of a database id."""
-    return _ID.fullmatch(text) is not None
+    return _DATABASE_ID_PATTERN.fullmatch(text) is not None
 
 
-def broken_rule(text: str) -> str:
+def violated_name_rule(text: str) -> str:
     """Return the rule that the text breaks as the name of a user's database, or "" if the name is valid."""
     if not 0 < len(text) <= NAME_CHARACTERS:
         return f"a database name must have 1 to {NAME_CHARACTERS} characters"
-    if _DATABASE.fullmatch(text) is None:
+    if _DATABASE_NAME_PATTERN.fullmatch(text) is None:
         return (
             "a database name can contain only ASCII letters, digits, '-' and '_', "
             "and must start with a letter or digit"

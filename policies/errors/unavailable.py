@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raylite.policies.errors.base import Error
 
-_NOT_RUN = "The query was not run."
+_NOT_RUN_MESSAGE = "The query was not run."
 
 
 class Unavailable(Error):
@@ -22,7 +22,7 @@ class NoQuorum(Unavailable):
         needed: The quorum size.
     """
 
-    outcome = _NOT_RUN
+    outcome = _NOT_RUN_MESSAGE
     advice = "Run `raylite status` to find the missing followers, and try again when they are back."
 
     def __init__(self, database: str, answering: int, needed: int) -> None:
@@ -46,7 +46,7 @@ class NotPrimary(Unavailable):
         epoch: The epoch of the actor that received the request.
     """
 
-    outcome = _NOT_RUN
+    outcome = _NOT_RUN_MESSAGE
     advice = "Try again after the failover."
 
     def __init__(self, database: str, epoch: int) -> None:
@@ -71,7 +71,7 @@ class Unreachable(Unavailable):
     def __init__(self, what: str, reason: str, advice: str = "") -> None:
         super().__init__(what, reason)
         self.what, self.reason = what, reason
-        self._advise(advice)
+        self._set_advice(advice)
 
     def _describe(self) -> str:
         return f"{self.what}: {self.reason}"
@@ -134,7 +134,7 @@ class Overloaded(Unavailable):
     def __init__(self, what: str, limit: int, advice: str = "") -> None:
         super().__init__(what, limit)
         self.what, self.limit = what, limit
-        self._advise(advice)
+        self._set_advice(advice)
 
     def _describe(self) -> str:
         return self.what
@@ -153,7 +153,7 @@ class Interrupted(Unavailable):
     def __init__(self, what: str, advice: str = "") -> None:
         super().__init__(what)
         self.what = what
-        self._advise(advice)
+        self._set_advice(advice)
 
     def _describe(self) -> str:
         return f"{self.what} was interrupted"

@@ -123,14 +123,14 @@ def place_followers(
     if not nodes:
         return ()
     by_id = {node.id: node for node in nodes}
-    sites = [_build_follower_site(number, by_id[home]) for number, home in sorted(homes.items())]
+    sites = [_build_follower_location(number, by_id[home]) for number, home in sorted(homes.items())]
     for number in count(first_new):
         used = [Counter(map(domain, sites)) for domain in FAILURE_DOMAINS]
         node = min(nodes, key=lambda one: _node_choice_sort_key(one, used))
         alone = not used[0][(node.id,)] and len(sites) < FOLLOWER_NODES
         if not alone and len(sites) >= least:
             break
-        sites.append(_build_follower_site(number, node))
+        sites.append(_build_follower_location(number, node))
     return tuple(sites)
 
 
@@ -177,7 +177,7 @@ def _follower_choice_sort_key(
 def _node_choice_sort_key(
     node: Node, used: Sequence[Counter[tuple[str, ...]]]
 ) -> tuple[bool, int, int, bool, int, int]:
-    followers, zones, in_region = _followers_per_failure_domain(_build_follower_site(0, node), used)
+    followers, zones, in_region = _followers_per_failure_domain(_build_follower_location(0, node), used)
     return followers > 0, node.suitability, followers, followers > 0 and node.head, zones, in_region
 
 
@@ -191,5 +191,5 @@ def _followers_per_failure_domain(
     return nodes, zones, in_region
 
 
-def _build_follower_site(number: int, node: Node) -> FollowerLocation:
+def _build_follower_location(number: int, node: Node) -> FollowerLocation:
     return FollowerLocation(follower_name(number), node.id, node.region, node.zone)

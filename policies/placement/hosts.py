@@ -21,12 +21,12 @@ _GUEST_SLOTS_PER_RESERVED_SLOT: Final = 8
 
 
 class HostLoad(msgspec.Struct, frozen=True):
-    """A host's node, and how many primaries and replicas it runs. `capacity` is 0 while it can accept none."""
+    """A host's node, and how many primaries and replicas it runs. `max_guests` is 0 while it can accept none."""
 
     name: str
     node: str
-    guests: int
-    capacity: int
+    guest_count: int
+    max_guests: int
 
 
 def effective_placement_mode(placement: str, config: Config) -> PlacementMode:
@@ -44,10 +44,10 @@ def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
 
     A host on `node`, which has the database's files, is preferred.
     """
-    with_free_slot = [host for host in hosts if host.guests < host.capacity]
+    with_free_slot = [host for host in hosts if host.guest_count < host.max_guests]
     best = min(
         with_free_slot,
-        key=lambda host: (bool(node) and host.node != node, host.guests, host.name),
+        key=lambda host: (bool(node) and host.node != node, host.guest_count, host.name),
         default=None,
     )
     return best.name if best else ""
@@ -59,10 +59,14 @@ def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
     Otherwise the choice is that of `choose_host`. Skipping overrides the preference for `node`, so that the hosts of a
     new node get databases too.
     """
-    with_free_slot = [host for host in hosts if host.guests < host.capacity]
-    fewest = min((host.guests for host in with_free_slot), default=0)
+    with_free_slot = [host for host in hosts if host.guest_count < host.max_guests]
+    fewest = min((host.guest_count for host in with_free_slot), default=0)
     return choose_host(
-        [host for host in with_free_slot if host.guests <= fewest + _reserved_guest_slots(host.capacity)],
+        [
+            host
+            for host in with_free_slot
+            if host.guest_count <= fewest + _reserved_guest_slots(host.max_guests)
+        ],
         node,
     )
 
@@ -70,9 +74,10 @@ def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
 def needs_another_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
     """Return whether a region should start another shared host. A replica justifies one only if every host is full."""
     if not for_primary:
-        return all(host.guests >= host.capacity > 0 for host in hosts)
+        return all(host.guest_count >= host.max_guests > 0 for host in hosts)
     return all(
-        host.capacity and host.guests >= min(GUESTS_BEFORE_NEW_HOST, host.capacity // 2) for host in hosts
+        host.max_guests and host.guest_count >= min(GUESTS_BEFORE_NEW_HOST, host.max_guests // 2)
+        for host in hosts
     )
 
 
@@ -92,10 +97,10 @@ def choose_node_for_host(
     )
 
 
-def excess_guests(guests: int, capacity: int) -> int:
+def guest_count_to_evict(guest_count: int, max_guests: int) -> int:
     """Return how many primaries and replicas a host must close to have its reserve of free slots again."""
-    return max(0, guests - capacity + _reserved_guest_slots(capacity))
+    return max(0, guest_count - max_guests + _reserved_guest_slots(max_guests))
 
 
-def _reserved_guest_slots(capacity: int) -> int:
-    return max(1, capacity // _GUEST_SLOTS_PER_RESERVED_SLOT)
+def _reserved_guest_slots(max_guests: int) -> int:
+    return max(1, max_guests // _GUEST_SLOTS_PER_RESERVED_SLOT)

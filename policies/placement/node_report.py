@@ -77,14 +77,14 @@ def describe_nodes(
         elif node.id not in storage:
             reason = "gateway" if all(name.startswith("gateway:") for name in names) else "actors"
         else:
-            reason = _reason_for_holding_node(node, chosen) if node.id in usable else "journal"
+            reason = _reason_for_using_node(node, chosen) if node.id in usable else "journal"
         warning = _node_warning(node, reason)
         described.append(HeldNode(node.id, node.address, node.region, node.head, reason, names, warning))
     hints = _node_choice_hints(nodes, storage, goal, chosen) if can_grow else ()
     return NodeReport(tuple(described), len(nodes) - len(held), hints)
 
 
-def _reason_for_holding_node(node: Node, chosen: Counter[str]) -> str:
+def _reason_for_using_node(node: Node, chosen: Counter[str]) -> str:
     if node.storage_label:
         return "label"
     if node.suitability is not NodeSuitability.GOOD:

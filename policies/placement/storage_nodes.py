@@ -113,7 +113,7 @@ def nodes_for_new_followers(
     return taken
 
 
-def updated_node_goal(
+def updated_storage_node_goal(
     nodes: Sequence[Node], held: Collection[str], goal: StorageNodeGoal = DEFAULT_STORAGE_NODE_GOAL
 ) -> StorageNodeGoal:
     """Return the number and kind of storage nodes to keep, after followers have started on new nodes.

@@ -50,7 +50,7 @@ class FastStatementCache:
 
     def __init__(self, capacity: int = limits.SQL_CACHE_ENTRIES, *, exclude_counts: bool = False) -> None:
         self._is_fast_by_sql: SqlCache[bool] = SqlCache(capacity)
-        self._is_sql_count_always_slow = exclude_counts
+        self._treats_count_queries_as_slow = exclude_counts
 
     def is_fast(self, statements: Sequence[Statement]) -> bool:
         """Return whether every statement is known to be fast."""
@@ -67,10 +67,11 @@ class FastStatementCache:
             fast = rows.meta.duration_ms < limits.FAST_READ_THRESHOLD_MS
             if fast and self._is_fast_by_sql.get(sql):
                 continue  # The common case. If the entry is evicted, the next run restores it.
-            if len(sql) <= limits.CACHED_SQL_CHARACTERS:
+            if len(sql) <= limits.MAX_CACHED_SQL_CHARACTERS:
                 self._store_is_fast(
                     sql,
-                    fast=fast and not (self._is_sql_count_always_slow and _COUNT_CALL_PATTERN.search(sql)),
+                    fast=fast
+                    and not (self._treats_count_queries_as_slow and _COUNT_CALL_PATTERN.search(sql)),
                 )
 
     def mark_slow(self, statements: Sequence[Statement]) -> None:

@@ -28,13 +28,13 @@ EXPORT_END_MARK: Final = "/* end of raylite export */"
 _EXPORT_MARK_PATTERN: Final = re.compile(f"{re.escape(EXPORT_START_MARK)}|{re.escape(EXPORT_END_MARK)}")
 _READ_BLOCK_BYTES: Final = 256 << 10
 _DUMP_HEADER_CHARACTERS: Final = 1024
-_BLANK_OR_SEMICOLONS: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
+_BLANK_OR_SEMICOLONS_REGEX: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
 _SQLITE3_DUMP_HEADER_PATTERN: Final = re.compile(
     r"(?:/\*[^\n]*\*/\n)*PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;"
 )
-_INVALID_UTF8: Final = re.compile(r"[\udc80-\udcff]")
+_INVALID_UTF8_REGEX: Final = re.compile(r"[\udc80-\udcff]")
 _LONE_CARRIAGE_RETURN: Final = re.compile(r"\r[^\r\n]")
-_QUOTE_OR_COMMENT: Final = re.compile(
+_QUOTE_OR_COMMENT_REGEX: Final = re.compile(
     r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?|/\*.*?(?:\*/|\Z)|--[^\r\n]*+(?P<cr>\r++(?=[^\n]))?""",
     re.DOTALL,
 )
@@ -95,10 +95,10 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         end += size
         if number < 2:
             head += text[:_DUMP_HEADER_CHARACTERS]
-        gap = _BLANK_OR_SEMICOLONS.match(sql)
+        gap = _BLANK_OR_SEMICOLONS_REGEX.match(sql)
         start = gap.end() if gap else 0
         first_line = line + _count_line_ends(sql[:start])
-        if not sql.isascii() and _SQLITE3_DUMP_HEADER_PATTERN.match(head) and _INVALID_UTF8.search(sql):
+        if not sql.isascii() and _SQLITE3_DUMP_HEADER_PATTERN.match(head) and _INVALID_UTF8_REGEX.search(sql):
             sql = _cast_non_utf8_strings(sql)
             size = _utf8_size(sql)
         for mark in _EXPORT_MARK_PATTERN.findall(sql, 0, start):
@@ -222,14 +222,16 @@ def _terminate_comments_at_lone_cr(sql: str) -> str:
     """
     if "--" not in sql or not _LONE_CARRIAGE_RETURN.search(sql):
         return sql
-    return _QUOTE_OR_COMMENT.sub(lambda token: token[0].replace("\r", "\n") if token["cr"] else token[0], sql)
+    return _QUOTE_OR_COMMENT_REGEX.sub(
+        lambda token: token[0].replace("\r", "\n") if token["cr"] else token[0], sql
+    )
 
 
 def _cast_non_utf8_strings(sql: str) -> str:
     """Rewrite each string that is not valid UTF-8 as a cast of its bytes."""
     parts, start = [], 0
     for token in tokens_of_kinds(sql, TokenKind.STRING):
-        if _INVALID_UTF8.search(token.text) and token.end < len(sql):
+        if _INVALID_UTF8_REGEX.search(token.text) and token.end < len(sql):
             data = token.text[1:-1].replace("''", "'").encode(errors="surrogateescape")
             parts += [sql[start : token.start], f" CAST(X'{data.hex()}' AS TEXT)"]
             start = token.end
@@ -239,7 +241,7 @@ def _cast_non_utf8_strings(sql: str) -> str:
 def _reject_nul_and_invalid_utf8(sql: str, line: int, name: str) -> None:
     if (nul := sql.find("\0")) >= 0:
         raise StatementError(f"line {line + _count_line_ends(sql[:nul])} of {name} contains a NUL character")
-    if not sql.isascii() and (invalid := _INVALID_UTF8.search(sql)):
+    if not sql.isascii() and (invalid := _INVALID_UTF8_REGEX.search(sql)):
         raise StatementError(
             f"line {line + _count_line_ends(sql[: invalid.start()])} of {name} "
             "contains bytes that are not valid UTF-8. "

@@ -67,18 +67,18 @@ _ANY_TOKEN_PATTERN: Final = re.compile(
 _WHITESPACE_OR_COMMENTS_PATTERN: Final = rf"(?>(?:{_WHITESPACE_PATTERN}|{_COMMENT_PATTERN})*)"
 BLANK_OR_SEMICOLONS_PATTERN: Final = rf"(?>(?:{_WHITESPACE_PATTERN}|;|{_COMMENT_PATTERN})*)"
 """A regular expression for any sequence of white space, comments and semicolons."""
-_BLANK_OR_SEMICOLONS: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
-_FIRST_WORD: Final = re.compile(rf"{BLANK_OR_SEMICOLONS_PATTERN}({_WORD_PATTERN})?")
-_CREATE_OR_EXPLAIN: Final = re.compile(rf"{_WHITESPACE_OR_COMMENTS_PATTERN}(?ai:CREATE|EXPLAIN)")
-_TRIGGER_END: Final = re.compile(
+_BLANK_OR_SEMICOLONS_REGEX: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
+_FIRST_WORD_REGEX: Final = re.compile(rf"{BLANK_OR_SEMICOLONS_PATTERN}({_WORD_PATTERN})?")
+_CREATE_OR_EXPLAIN_REGEX: Final = re.compile(rf"{_WHITESPACE_OR_COMMENTS_PATTERN}(?ai:CREATE|EXPLAIN)")
+_TRIGGER_END_REGEX: Final = re.compile(
     rf"{_WHITESPACE_OR_COMMENTS_PATTERN}(?ai:END){_WHITESPACE_OR_COMMENTS_PATTERN};"
 )
 _TEMP_KEYWORDS: Final = frozenset({"TEMP", "TEMPORARY"})
 _TOKENS_TO_DETECT_TRIGGER: Final = _TEMP_KEYWORDS | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
 # To skip quoted text, it is enough to read a doubled quote as the end of one token and the start of the next.
-_QUOTED_TEXT: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
+_QUOTED_TEXT_PATTERN: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
 _UP_TO_LAST_TOKEN_PATTERN: Final = re.compile(
-    rf"""(?>(?:{_WHITESPACE_OR_COMMENTS_PATTERN}(?:[^'"`\[/-]++|{_QUOTED_TEXT}|[/-]))*)"""
+    rf"""(?>(?:{_WHITESPACE_OR_COMMENTS_PATTERN}(?:[^'"`\[/-]++|{_QUOTED_TEXT_PATTERN}|[/-]))*)"""
 )
 
 
@@ -123,7 +123,7 @@ def unquote_token(token: Token) -> str:
 
 def is_empty_sql(sql: str) -> bool:
     """Return whether the text has only white space, comments and semicolons."""
-    return _BLANK_OR_SEMICOLONS.fullmatch(sql) is not None
+    return _BLANK_OR_SEMICOLONS_REGEX.fullmatch(sql) is not None
 
 
 def strip_trailing_comments(sql: str) -> str:
@@ -134,18 +134,18 @@ def strip_trailing_comments(sql: str) -> str:
 
 def first_word(sql: str) -> str:
     """Return the statement's first word in upper case, or "". Comments and empty statements are skipped."""
-    match = _FIRST_WORD.match(sql)
+    match = _FIRST_WORD_REGEX.match(sql)
     return (match[1] or "").upper() if match else ""
 
 
 def _compile_symbol_finder(symbols: str) -> re.Pattern[str]:
     """Compile a regex that finds the next character from `symbols` outside SQL quotes and comments, as group 1."""
     plain = rf"""[^{symbols}'"`\[/-]++"""
-    return re.compile(rf"(?>(?:{plain}|{_QUOTED_TEXT}|{_COMMENT_PATTERN}|[/-])*)([{symbols}])")
+    return re.compile(rf"(?>(?:{plain}|{_QUOTED_TEXT_PATTERN}|{_COMMENT_PATTERN}|[/-])*)([{symbols}])")
 
 
-_NEXT_PARENTHESIS: Final = _compile_symbol_finder("()")
-_NEXT_SEMICOLON: Final = _compile_symbol_finder(";")
+_NEXT_PARENTHESIS_REGEX: Final = _compile_symbol_finder("()")
+_NEXT_SEMICOLON_REGEX: Final = _compile_symbol_finder(";")
 
 
 def statement_keyword(sql: str) -> str:
@@ -154,7 +154,7 @@ def statement_keyword(sql: str) -> str:
     if word != "WITH":
         return word
     depth = offset = 0
-    while (match := _NEXT_PARENTHESIS.match(sql, offset)) is not None:
+    while (match := _NEXT_PARENTHESIS_REGEX.match(sql, offset)) is not None:
         offset = match.end()
         depth += 1 if match[1] == "(" else -1
         if depth == 0:
@@ -171,12 +171,12 @@ def statement_end(sql: str, start: int = 0) -> int | None:
     The rule is that of `sqlite3_complete` (https://sqlite.org/c3ref/complete.html). A statement ends at a semicolon
     outside quotes and comments, but CREATE TRIGGER ends only at `; END ;`.
     """
-    match = _NEXT_SEMICOLON.match(sql, start)
-    if match and _CREATE_OR_EXPLAIN.match(sql, start) and _creates_trigger(sql, start):
+    match = _NEXT_SEMICOLON_REGEX.match(sql, start)
+    if match and _CREATE_OR_EXPLAIN_REGEX.match(sql, start) and _creates_trigger(sql, start):
         while match:
-            if end := _TRIGGER_END.match(sql, match.end()):
+            if end := _TRIGGER_END_REGEX.match(sql, match.end()):
                 return end.end()
-            match = _NEXT_SEMICOLON.match(sql, match.end())
+            match = _NEXT_SEMICOLON_REGEX.match(sql, match.end())
     return match.end() if match else None
 
 

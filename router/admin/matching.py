@@ -17,7 +17,7 @@ from raylite.router.client import api
 from raylite.router.client.catalogue import DATABASES_PER_PAGE
 from raylite.router.execution.background import background
 
-T = TypeVar("T")
+_ResultT = TypeVar("_ResultT")
 
 RETRY_DEADLINE_SECONDS: Final = 60.0
 """How long after its first attempt a failed operation on one database may still be retried.
@@ -61,16 +61,16 @@ async def matching_databases(
 
 async def map_databases(
     entries: AsyncGenerator[DatabaseEntry],
-    work: Callable[[DatabaseEntry], Coroutine[object, object, T]],
+    work: Callable[[DatabaseEntry], Coroutine[object, object, _ResultT]],
     concurrency: int,
-) -> AsyncGenerator[T]:
+) -> AsyncGenerator[_ResultT]:
     """Yield the result of `work` for each database, in the order of completion.
 
     At most `concurrency` databases are in progress or waiting for the consumer. Closing the generator cancels them.
     """
-    running: list[asyncio.Task[T]] = []
+    running: list[asyncio.Task[_ResultT]] = []
 
-    async def next_result() -> T:
+    async def next_result() -> _ResultT:
         await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
         task = next(one for one in running if one.done())
         running.remove(task)
@@ -90,7 +90,7 @@ async def map_databases(
         await entries.aclose()
 
 
-async def with_retries(attempt: Callable[[], Awaitable[T]]) -> T:
+async def with_retries(attempt: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
     """Run an idempotent operation, and retry it with backoff after a transient error or an unknown outcome."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + RETRY_DEADLINE_SECONDS
@@ -107,13 +107,13 @@ async def with_retries(attempt: Callable[[], Awaitable[T]]) -> T:
     raise AssertionError("unreachable: the deadline ends the loop")
 
 
-def iterate_blocking(results: AsyncGenerator[T]) -> Generator[T]:
+def iterate_blocking(results: AsyncGenerator[_ResultT]) -> Generator[_ResultT]:
     """Iterate over an asynchronous generator from synchronous code, by running it on the background event loop.
 
     This function has no timeout, so each step of the generator must have its own.
     """
 
-    async def step() -> list[T]:
+    async def step() -> list[_ResultT]:
         async for result in results:
             return [result]
         return []

@@ -14,7 +14,7 @@ from raylite.policies.errors import NotPrimary, Unavailable, Unreachable
 from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, primary_name
 
 
-async def resolve(call: ActorCall, name: str, *, take_cold_storage: bool) -> list[str]:
+async def resolve_log_conflicts(call: ActorCall, name: str, *, take_cold_storage: bool) -> list[str]:
     """Make a database's primary resolve the conflicts between its log and its followers or cold storage.
 
     Return a line for each action taken. After an error it is safe to call again.

@@ -20,7 +20,7 @@ from raylite.actors.registry.registry import Registry
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
-from raylite.policies.config import RANGES, changed_settings
+from raylite.policies.config import RANGES_BY_SETTING, changed_settings
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.head import HeadStatus
 from raylite.policies.hosting import HOST_NAME_PREFIX, is_primary_or_replica
@@ -108,7 +108,7 @@ class CliSession:
             finally:
                 api.shutdown()
 
-    def system(self) -> SystemStatus:
+    def system_status(self) -> SystemStatus:
         """Return the status of the system and of all its actors."""
         return background.run(self._fetch_system_status())
 
@@ -237,7 +237,9 @@ class CliSession:
     def apply_migrations(self, name: str, folder: Path) -> list[str]:
         """Apply the pending migrations in order, and return the names of those that this call applied."""
         applied: list[str] = []
-        seconds = RANGES["max_query_seconds"].maximum  # only a backstop: a migration has its own timeout
+        seconds = RANGES_BY_SETTING[
+            "max_query_seconds"
+        ].maximum  # only a backstop: a migration has its own timeout
         try:
             for one in self.pending_migrations(name, folder):
                 with transfer_progress(f"Applying {one.name}") as progress:

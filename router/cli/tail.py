@@ -59,7 +59,7 @@ def print_changes(
 
 def _is_pipe_reader_gone(file: IO[str]) -> bool:
     with contextlib.suppress(OSError):  # the file has no descriptor
-        return machine.current_machine.is_other_end_closed(file.fileno())
+        return machine.current_machine.is_pipe_or_socket_peer_closed(file.fileno())
     return False
 
 

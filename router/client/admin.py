@@ -26,7 +26,7 @@ from raylite.router.client.handle_router import HandleRouter, SystemReference
 from raylite.router.client.regions import default_region
 from raylite.router.client.runtime import Runtime
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
 def open_handle(runtime: Runtime, entry: DatabaseEntry, region: str) -> AsyncDatabase:
@@ -138,9 +138,9 @@ class DatabaseAdmin:
 
     async def _call_primary(
         self,
-        request: Callable[[PrimaryMethods], Awaitable[T]],
+        request: Callable[[PrimaryMethods], Awaitable[ResultT]],
         seconds: float = limits.COLD_FLUSH_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,
-    ) -> T:
+    ) -> ResultT:
         """Call the primary, and retry while it moves or restarts. `request` must therefore be safe to repeat."""
         until = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
         while True:

@@ -19,7 +19,7 @@ from raylite.router.client.process import process
 from raylite.router.client.runtime import client_region
 from raylite.router.execution.background import background
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 DATABASES_PER_PAGE: Final = 500
 """The number of databases that a client fetches from the registry in one request, and keeps in memory at a time."""
 
@@ -141,7 +141,7 @@ def check_is_string(value: object, what: str) -> None:
         raise ParameterError(f"{what} must be a str, not {type(value).__name__}")
 
 
-async def call_registry_with_retries(ask: Callable[[RegistryMethods], Awaitable[T]]) -> T:
+async def call_registry_with_retries(ask: Callable[[RegistryMethods], Awaitable[ResultT]]) -> ResultT:
     """Make an idempotent call to the registry. Retry while the registry or its followers restart."""
     config = process.settings.config if process.settings else DEFAULT_CONFIG
     quorum_seconds = min(config.query_seconds, limits.ACTOR_START_TIMEOUT_SECONDS)

@@ -21,7 +21,7 @@ from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as SqlStatement
-from raylite.policies.session import FIRST_UNCONSTRAINED, begin
+from raylite.policies.session import FIRST_UNCONSTRAINED, initial_session_state
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.system import primary_name, replica_name
 from raylite.router.client.moments import Moment, parse_bookmark_or_none, parse_past_time_us
@@ -112,7 +112,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
         See `Database.with_session`.
         """
-        state = begin(constraint or FIRST_UNCONSTRAINED)
+        state = initial_session_state(constraint or FIRST_UNCONSTRAINED)
         return AsyncSession(SessionAsker(self._router, self._asker.database_id, self.seconds, state))
 
     def transaction(self) -> AsyncTransaction:

@@ -21,7 +21,7 @@ from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.features.calls import CONNECT_IN_FUNCTION_ERROR_ARGS, FUNCTION_PROCESS_ENV_VAR
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.regions import DEFAULT_REGIONS, RegionSpec, parse_regions
-from raylite.policies.system import Settings, checked_hibernate_seconds, checked_retention
+from raylite.policies.system import Settings, checked_hibernate_seconds, retention_days_to_seconds
 from raylite.router import backends
 from raylite.router.client.process import InitOptions, process
 from raylite.router.execution.background import background
@@ -119,7 +119,7 @@ def _reconnect() -> None:
 def _connect(options: InitOptions, address: str | None) -> None:
     """Join or start a system in the Ray cluster at `address`."""
     path, seconds = data_directory(options.data_dir), checked_hibernate_seconds(options.hibernate_seconds)
-    retention_seconds = checked_retention(options.retention_days)
+    retention_seconds = retention_days_to_seconds(options.retention_days)
     names, regions = parse_regions(options.regions if options.regions is not None else DEFAULT_REGIONS)
     start_options = SystemStartOptions(
         names,

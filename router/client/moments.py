@@ -47,7 +47,7 @@ def parse_bookmark_or_none(moment: Moment) -> str | None:
     return None
 
 
-def time_us(moment: Moment) -> int:
+def parse_time_us(moment: Moment) -> int:
     """Convert a timestamp, datetime or time string to Unix microseconds. Raise `ParameterError` if it is not a time."""
     given: Any = moment
     try:
@@ -94,7 +94,7 @@ def parse_past_time_us(moment: Moment) -> int:
 
     Raise `ParameterError` if it is not a time, or is in the future.
     """
-    time, now = time_us(moment), wall_us()
+    time, now = parse_time_us(moment), wall_us()
     if time > now + MAX_CLOCK_SKEW_SECONDS * 1_000_000:
         raise ParameterError(
             f"the requested time {format_time_us(time)} is in the future: this "
@@ -107,7 +107,7 @@ def parse_past_time_us(moment: Moment) -> int:
 
 def describe_point_in_time(moment: Moment) -> str:
     """Format a point in a database's history for display, as a bookmark or as a time in UTC."""
-    return parse_bookmark_or_none(moment) or format_time_us(time_us(moment))
+    return parse_bookmark_or_none(moment) or format_time_us(parse_time_us(moment))
 
 
 def format_time_us(time_us: int) -> str:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from sqlalchemy.engine.interfaces import ConnectArgsType, DBAPIConnection, DBAPIModule, IsolationLevel
     from sqlalchemy.pool import PoolProxiedConnection
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 _URL_OPTION_PARSERS: Final[dict[str, Callable[[Any], object]]] = {
     "region": str,
     "create": util.asbool,
@@ -189,7 +189,9 @@ class RayliteDialect(SQLiteDialect):
         return cast("Sequence[Any]", rows.fetchall())
 
 
-def _run_on_thread(thread: ThreadPoolExecutor | None, work: Callable[..., T], *arguments: Any) -> T:
+def _run_on_thread(
+    thread: ThreadPoolExecutor | None, work: Callable[..., ResultT], *arguments: Any
+) -> ResultT:
     """Run a function on a thread and return its result, without blocking the event loop of SQLAlchemy's greenlet."""
     if not util.concurrency.in_greenlet():  # an unclosed connection is being garbage collected
         return work(*arguments)

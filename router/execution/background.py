@@ -18,7 +18,7 @@ from raylite.router.execution.exit_order import register_exit_handler
 
 import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite.actors` must come first
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 _INTERRUPT_CHECK_SECONDS = 0.5
 """The longest time that a thread blocks on a future before it wakes up, so that it can notice Ctrl-C."""
 _EXECUTOR_THREADS = min(32, (os.cpu_count() or 1) + 4)
@@ -58,7 +58,7 @@ class BackgroundLoop:
         """Whether the calling thread is the loop's own thread, which would deadlock if it waited for the loop."""
         return threading.current_thread() is self._thread
 
-    def run(self, work: Coroutine[object, object, T], seconds: float | None = None) -> T:
+    def run(self, work: Coroutine[object, object, ResultT], seconds: float | None = None) -> ResultT:
         """Run a coroutine on the background loop, and return its result. An interrupt of the caller cancels it.
 
         `seconds` may be None if the coroutine has its own deadline.
@@ -72,7 +72,7 @@ class BackgroundLoop:
                 "A blocking raylite method was called on raylite's background event loop, where it would deadlock. "
                 "Call the method from another thread, or use the asyncio API."
             )
-        answer: Future[T] = Future()
+        answer: Future[ResultT] = Future()
         try:
             self.loop.call_soon_threadsafe(_start_task, work, answer)
             return _wait_for_result(answer, float("inf") if seconds is None else seconds)
@@ -98,7 +98,7 @@ class BackgroundLoop:
         self._loop = self._thread = None
 
 
-def _start_task(work: Coroutine[object, object, T], answer: Future[T]) -> None:
+def _start_task(work: Coroutine[object, object, ResultT], answer: Future[ResultT]) -> None:
     """Run a coroutine as a task that resolves the future `answer`, which the caller may cancel at any time.
 
     `asyncio.run_coroutine_threadsafe` creates the future itself, so an interrupt that arrives before the caller has
@@ -113,7 +113,7 @@ def _start_task(work: Coroutine[object, object, T], answer: Future[T]) -> None:
     task.add_done_callback(lambda _: _copy_task_result_to_future(task, answer))
 
 
-def _wait_for_result(answer: Future[T], seconds: float) -> T:
+def _wait_for_result(answer: Future[ResultT], seconds: float) -> ResultT:
     """Wait for a future's result. Raise `OutcomeUnknown` if it does not arrive within `seconds`.
 
     The wait is split into short ones, because a wait misses an interrupt that another thread received just as it began.
@@ -128,12 +128,12 @@ def _wait_for_result(answer: Future[T], seconds: float) -> T:
     return answer.result()
 
 
-def _cancel_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> None:
+def _cancel_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[ResultT]) -> None:
     with contextlib.suppress(RuntimeError):  # the loop is closed, so the task has ended
         loop.call_soon_threadsafe(task.cancel)
 
 
-def _copy_task_result_to_future(task: asyncio.Task[T], answer: Future[T]) -> None:
+def _copy_task_result_to_future(task: asyncio.Task[ResultT], answer: Future[ResultT]) -> None:
     """Copy a finished task's result or exception to `answer`, unless the caller has cancelled that future."""
     failure = CancelledError() if task.cancelled() else task.exception()
     if not answer.set_running_or_notify_cancel():
@@ -164,7 +164,9 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
 background = BackgroundLoop()
 
 
-def run_read_only_coroutine(work: Coroutine[object, object, T], seconds: float | None = None) -> T:
+def run_read_only_coroutine(
+    work: Coroutine[object, object, ResultT], seconds: float | None = None
+) -> ResultT:
     """Run a coroutine that writes no data on the background loop, and return its result.
 
     Because nothing can have been written, `OutcomeUnknown` is converted to `Unreachable`.

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 _MAX_EXACT_FLOAT_INTEGER: Final = 1 << 53
 """A float64 represents every integer up to this magnitude."""
-_TYPE_NAMES: Final[dict[type, str]] = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
+_SQLITE_TYPE_NAMES: Final[dict[type, str]] = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
 
 
 def to_pandas(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pandas.DataFrame:
@@ -43,7 +43,7 @@ def to_arrow(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pyarrow.T
     for name, values in zip(names, _transpose_to_columns(names, rows), strict=True):
         kind = _common_type(values)
         if kind is object:
-            found = " and ".join(sorted(_TYPE_NAMES[one] for one in _non_null_types(values)))
+            found = " and ".join(sorted(_SQLITE_TYPE_NAMES[one] for one in _non_null_types(values)))
             raise TypeError(
                 f"Column {name!r} has {found} values, which no Arrow type can hold exactly. "
                 "Use CAST in the query to give the column one type."

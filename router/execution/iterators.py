@@ -10,7 +10,7 @@ from typing import Self, TypeVar
 from raylite.policies.errors import ParameterError
 from raylite.router.execution.json_encoding import NotJsonEncodable
 
-T = TypeVar("T")
+ItemT = TypeVar("ItemT")
 
 
 class BlockingIterator(NotJsonEncodable):
@@ -63,7 +63,7 @@ class NextItemWaiter:
         self._fetch_task: asyncio.Task[object] | None = None
         self.is_closed = False
 
-    async def wait(self, fetch: Callable[[], Coroutine[object, object, T]]) -> T | None:
+    async def wait(self, fetch: Callable[[], Coroutine[object, object, ItemT]]) -> ItemT | None:
         """Await `fetch` and return its result, or return None if `close` is called first."""
         if self.is_closed:
             return None

@@ -9,12 +9,12 @@ from __future__ import annotations
 import dataclasses
 from typing import Final, NoReturn, TypeVar
 
-T = TypeVar("T")
+StructT = TypeVar("StructT")
 
 _dataclass_decorator: Final = dataclasses.dataclass(init=False, repr=False, eq=False, match_args=False)
 
 
-def make_json_encodable(cls: type[T]) -> type[T]:
+def make_json_encodable(cls: type[StructT]) -> type[StructT]:
     """Decorate a `msgspec.Struct` so that web frameworks encode it as a JSON object of its fields.
 
     Its methods stay unchanged.

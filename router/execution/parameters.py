@@ -16,7 +16,7 @@ from raylite.policies.sql.tokens import TokenKind, tokens_of_kinds
 from raylite.policies.sql.validation import validate_query
 from raylite.router.execution.conversion import Bindable, to_sqlite_value, type_name
 
-T = TypeVar("T")
+StatementT = TypeVar("StatementT")
 Parameters = Sequence[Bindable] | Mapping[str, Bindable]
 """The values for a statement: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
 _SQLITE_TYPES: Final = frozenset({int, float, str, bytes, type(None)})
@@ -130,7 +130,7 @@ def resolve_timeout_seconds(timeout: object, default: float, config: Config) -> 
     return float(timeout)
 
 
-def validate_statement_iterable(statements: Iterable[T]) -> Iterable[T]:
+def validate_statement_iterable(statements: Iterable[StatementT]) -> Iterable[StatementT]:
     """Return `statements` if it is an iterable of statements, as a batch requires.
 
     Raise `ParameterError` for anything else, such as a single statement.

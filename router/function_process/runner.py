@@ -36,7 +36,7 @@ from raylite.router.features.calls.captures import (
 from raylite.router.features.calls.pickling import pickle_response
 from raylite.router.features.calls.query_executor import FunctionQueryExecutor, run_without_event_loop
 
-_MAX_MESSAGE_CHARACTERS: Final = 1000
+_MAX_EXCEPTION_MESSAGE_CHARACTERS: Final = 1000
 _MAX_TRACEBACK_CHARACTERS: Final = 8000
 _MAX_PICKLED_EXCEPTION_BYTES: Final = 1 << 20
 _MAX_CACHED_PICKLE_BYTES: Final = 256 << 10
@@ -234,7 +234,7 @@ def _describe_exception(error: BaseException) -> str:
     except Exception:  # noqa: BLE001 - a broken `__str__`
         message = ""
     return _escape_surrogates(
-        f"{type(error).__name__}: {message[:_MAX_MESSAGE_CHARACTERS]}".removesuffix(": ")
+        f"{type(error).__name__}: {message[:_MAX_EXCEPTION_MESSAGE_CHARACTERS]}".removesuffix(": ")
     )
 
 

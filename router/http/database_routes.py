@@ -20,10 +20,10 @@ from raylite.router.http.endpoints import DATABASE_LIST_PATH, DATABASE_PATH, End
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import (
-    Account,
+    AccountIdParameter,
     Database,
+    DatabaseNameOrIdParameter,
     DatabaseSummary,
-    Name,
     NewDatabase,
     PageInfo,
     PartialUpdate,
@@ -84,7 +84,7 @@ class DatabaseRoutes:
 
     async def list_databases(
         self,
-        account: Account,
+        account: AccountIdParameter,
         page: PageParameter = 1,
         per_page: PerPageParameter = limits.HTTP_PAGE,
         name: str = "",
@@ -101,7 +101,9 @@ class DatabaseRoutes:
         info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total_matches}
         return success_response(shown, result_info=info)
 
-    async def create_database(self, request: Request, account: Account, body: NewDatabase) -> Response:
+    async def create_database(
+        self, request: Request, account: AccountIdParameter, body: NewDatabase
+    ) -> Response:
         """Create a database.
 
         Read replication defaults to `auto`. Requires the `admin` scope for all databases.
@@ -115,7 +117,9 @@ class DatabaseRoutes:
         created = await self._database_manager.create(checked_new_database_name(body.name), hint, mode)
         return success_response({**_database_summary(created), "created_in_region": created.region.upper()})
 
-    async def get_database(self, account: Account, database: Name, fields: FieldsParameter = "") -> Response:
+    async def get_database(
+        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, fields: FieldsParameter = ""
+    ) -> Response:
         """Get the details of a database.
 
         The fields `num_tables` and `file_size` come from a query, which wakes a hibernating database. Use `fields` to
@@ -128,14 +132,18 @@ class DatabaseRoutes:
             )
         )
 
-    async def update_database(self, account: Account, database: Name, body: Update) -> Response:
+    async def update_database(
+        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: Update
+    ) -> Response:
         """Turn read replication on or off for a database.
 
         The body must contain `read_replication`. Requires the `admin` scope.
         """
         return await self._set_replication(database, body.read_replication.mode)
 
-    async def edit_database(self, account: Account, database: Name, body: PartialUpdate) -> Response:
+    async def edit_database(
+        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: PartialUpdate
+    ) -> Response:
         """Update only the database settings that the request contains.
 
         The only setting is `read_replication`. Requires the `admin` scope.
@@ -143,7 +151,9 @@ class DatabaseRoutes:
         mode = body.read_replication.mode if body.read_replication else ""
         return await self._set_replication(database, mode)
 
-    async def delete_database(self, account: Account, database: Name) -> Response:
+    async def delete_database(
+        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter
+    ) -> Response:
         """Delete a database.
 
         You can undelete the database for as long as cold storage retains its data. Requires the `admin` scope.
@@ -152,7 +162,7 @@ class DatabaseRoutes:
         return success_response(None)
 
     async def undelete_database(
-        self, account: Account, database: Name, body: Undelete | None = None
+        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: Undelete | None = None
     ) -> Response:
         """Recover a deleted database from cold storage.
 

@@ -34,7 +34,7 @@ from raylite.policies.errors import (
 from raylite.router.http.error_text import RefusedQuery, error_text
 from raylite.router.http.reading import RejectedRequest
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 CODE_GENERIC_FAILURE: Final = 7500
 CODE_NOT_FOUND: Final = 7404
@@ -65,11 +65,11 @@ class Message(BaseModel):
     message: str
 
 
-class Answered(BaseModel, Generic[T]):
+class Answered(BaseModel, Generic[ResultT]):
     """The response to a successful request."""
 
     success: Literal[True]
-    result: T
+    result: ResultT
     errors: list[Message]
     messages: list[Message]
 

@@ -38,7 +38,7 @@ The response begins only after the first item, so that item must not wait for a 
 
 _RESPONSE_HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
 """The response headers of an event stream. `x-accel-buffering` keeps nginx from holding events back."""
-_HEARTBEAT: Final = b": heartbeat\n\n"
+_HEARTBEAT_COMMENT: Final = b": heartbeat\n\n"
 _STOPPING_MESSAGE: Final = "the gateway is stopping. Reconnect with the header Last-Event-ID to continue."
 _INTERNAL_ERROR_MESSAGE: Final = "the gateway had an internal error, and its log has the traceback"
 _LOGGER: Final = logging.getLogger(__name__)
@@ -113,7 +113,7 @@ class EventStream(Response):
                 with self._open_streams.reserve_slot(client_identity(scope)):
                     first = await cancel_on_disconnect(request, self._next_event())
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-                    last = await self._send_until_error(request, send, first or _HEARTBEAT)
+                    last = await self._send_until_error(request, send, first or _HEARTBEAT_COMMENT)
         except ERRORS_WITH_HTTP_RESPONSE as error:
             await error_response(error)(scope, receive, send)
         else:
@@ -131,7 +131,9 @@ class EventStream(Response):
         try:
             while True:
                 if chunk or clock() - sent_at >= limits.HTTP_HEARTBEAT_SECONDS:
-                    await send({"type": "http.response.body", "body": chunk or _HEARTBEAT, "more_body": True})
+                    await send(
+                        {"type": "http.response.body", "body": chunk or _HEARTBEAT_COMMENT, "more_body": True}
+                    )
                     chunk, sent_at = b"", clock()
                 producing = producing or asyncio.create_task(self._next_event())
                 await asyncio.wait(

@@ -35,7 +35,7 @@ from raylite.router.http.event_stream import (
     encode_server_sent_event,
 )
 from raylite.router.http.guard import AccessRule
-from raylite.router.http.models import Account, Name, Sql
+from raylite.router.http.models import AccountIdParameter, DatabaseNameOrIdParameter, Sql
 from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query
 from raylite.router.http.queries import BOOKMARK_HEADER
 from raylite.router.http.query_stats import QueryStats
@@ -66,7 +66,7 @@ LastEventIdHeader = Annotated[
 ]
 SqlQueryParameter = Annotated[str, Query(description="One statement that only reads.")]
 BindValuesParameter = Annotated[str, Query(description="The values to bind, as a JSON array.")]
-After = Annotated[
+AfterCursorParameter = Annotated[
     str,
     Query(
         description=(
@@ -110,8 +110,8 @@ class EventRoutes:
     async def watch(
         self,
         request: Request,
-        account: Account,
-        database: Name,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
         sql: SqlQueryParameter,
         params: BindValuesParameter = "[]",
         session: SessionBookmarkHeader = None,
@@ -133,8 +133,8 @@ class EventRoutes:
     async def watch_with_body(
         self,
         request: Request,
-        account: Account,
-        database: Name,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
         body: Sql,
         session: SessionBookmarkHeader = None,
         last_event_id: LastEventIdHeader = "",
@@ -150,9 +150,9 @@ class EventRoutes:
     async def changes(
         self,
         request: Request,
-        account: Account,
-        database: Name,
-        after: After = "",
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        after: AfterCursorParameter = "",
         table: TableFilterParameter = None,
         session: SessionBookmarkHeader = None,
         last_event_id: LastEventIdHeader = "",

@@ -23,7 +23,13 @@ from raylite.router.features.files.transfer.common import Exported, ProgressCall
 from raylite.router.http.endpoints import API_BASE_PATH, DATABASE_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule, EndpointGuard, audit_on_exit
-from raylite.router.http.models import Account, DumpOptions, ExportBody, ExportState, Name
+from raylite.router.http.models import (
+    AccountIdParameter,
+    DatabaseNameOrIdParameter,
+    DumpOptions,
+    ExportBody,
+    ExportState,
+)
 from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.reading import RejectedRequest, external_base_url, normalize_name_or_id
 from raylite.router.http.transfers import SpoolDirectory, TransferJob, TransferTable
@@ -88,7 +94,11 @@ class ExportRoutes:
         self._exports.clear()
 
     async def export_database(
-        self, request: Request, account: Account, database: Name, body: ExportBody
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        body: ExportBody,
     ) -> Response:
         """Start or poll an export of a database as SQL.
 

@@ -17,7 +17,7 @@ from starlette.responses import Response
 from raylite.policies import limits
 from raylite.policies.errors import Error, ParameterError
 from raylite.policies.tokens import Scope
-from raylite.router.client.moments import time_us
+from raylite.router.client.moments import parse_time_us
 from raylite.router.http.endpoints import EndpointRegistry
 from raylite.router.http.envelope import without_surrogates
 from raylite.router.http.guard import AccessRule, EndpointGuard
@@ -59,7 +59,7 @@ class GraphqlRoutes:
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the GraphQL endpoint."""
-        rule = AccessRule(None, max_body_bytes=limits.HTTP_GRAPHQL_BYTES, authenticate_before_body=True)
+        rule = AccessRule(None, max_body_bytes=limits.MAX_GRAPHQL_BODY_BYTES, authenticate_before_body=True)
         endpoints.add("POST", "/graphql", self.graphql, rule, GraphqlAnswer)
 
     async def graphql(self, request: Request, body: GraphqlBody) -> Response:
@@ -109,7 +109,7 @@ def _parse_filter(variables: Mapping[str, Any]) -> StatsFilter:
     try:
         found = variables["filter"]["AND"][0]
         start_time, end_time = (
-            time_us(str(found[f"datetimeHour_{end}"])) / 1_000_000 for end in ("geq", "leq")
+            parse_time_us(str(found[f"datetimeHour_{end}"])) / 1_000_000 for end in ("geq", "leq")
         )
         return StatsFilter(normalize_name_or_id(str(found.get("databaseId", ""))), start_time, end_time)
     except (KeyError, IndexError, TypeError, AttributeError) as error:

@@ -29,7 +29,16 @@ from raylite.router.http.endpoints import API_BASE_PATH, DATABASE_PATH, Endpoint
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import error_text
 from raylite.router.http.guard import AccessRule, EndpointGuard, audit_on_exit
-from raylite.router.http.models import Account, ImportBody, ImportState, Ingest, Init, Name, Poll, UploadPlace
+from raylite.router.http.models import (
+    AccountIdParameter,
+    DatabaseNameOrIdParameter,
+    ImportBody,
+    ImportState,
+    Ingest,
+    Init,
+    Poll,
+    UploadPlace,
+)
 from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.reading import (
     RejectedRequest,
@@ -116,7 +125,11 @@ class ImportRoutes:
         self._uploads.clear()
 
     async def import_database(
-        self, request: Request, account: Account, database: Name, body: ImportBody
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        body: ImportBody,
     ) -> Response:
         """Prepare, start or poll the import of a file.
 

@@ -13,8 +13,10 @@ from pydantic import BaseModel, FailFast, Field
 from raylite.policies import limits
 from raylite.policies.names import MAX_REGION_NAME_CHARACTERS
 
-Account = Annotated[str, Path(description="Any value. raylite has no accounts and ignores this parameter.")]
-Name = Annotated[str, Path(description="The name or UUID of the database.")]
+AccountIdParameter = Annotated[
+    str, Path(description="Any value. raylite has no accounts and ignores this parameter.")
+]
+DatabaseNameOrIdParameter = Annotated[str, Path(description="The name or UUID of the database.")]
 Bookmark = str
 
 

@@ -16,7 +16,14 @@ from raylite.router.http.endpoints import DATABASE_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, error_response, success_response
 from raylite.router.http.error_text import RefusedQuery, query_error_text
 from raylite.router.http.guard import AccessRule
-from raylite.router.http.models import Account, Batch, Name, QueryResult, RawResult, Sql
+from raylite.router.http.models import (
+    AccountIdParameter,
+    Batch,
+    DatabaseNameOrIdParameter,
+    QueryResult,
+    RawResult,
+    Sql,
+)
 from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query
 from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
@@ -62,8 +69,8 @@ class QueryRoutes:
     async def query(
         self,
         request: Request,
-        account: Account,
-        database: Name,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
         body: Sql | Batch,
         session: SessionBookmarkHeader = None,
     ) -> Response:
@@ -77,8 +84,8 @@ class QueryRoutes:
     async def raw(
         self,
         request: Request,
-        account: Account,
-        database: Name,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
         body: Sql | Batch,
         session: SessionBookmarkHeader = None,
     ) -> Response:

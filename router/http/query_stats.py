@@ -49,7 +49,7 @@ class QueryStats:
         """Record statements that have just run, with their results."""
         hour = int(self._unix_clock()) // HOUR_SECONDS * HOUR_SECONDS
         for statement, rows in zip(statements, results, strict=True):
-            key = (database_id, hour, statement.sql[: limits.CACHED_SQL_CHARACTERS])
+            key = (database_id, hour, statement.sql[: limits.MAX_CACHED_SQL_CHARACTERS])
             self._totals[key] = self._totals.pop(key, QueryTotals()) + _totals_of_one_execution(rows)
             if len(self._totals) > limits.MAX_GATEWAY_STATS_ENTRIES:
                 self._totals.popitem(last=False)

@@ -19,7 +19,7 @@ from raylite.policies import limits
 from raylite.policies.errors import InvalidName, ParameterError
 from raylite.policies.names import checked_database_name
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 _RUN_IN_THREAD_THRESHOLD_BYTES: Final = 256 << 10
 
 
@@ -77,7 +77,7 @@ async def read_body(request: Request, max_body_bytes: int = limits.HTTP_BODY_BYT
     return bytes(body)
 
 
-async def run_in_thread_if_large(job: Callable[[], T], size: int) -> T:
+async def run_in_thread_if_large(job: Callable[[], ResultT], size: int) -> ResultT:
     """Call `job` and return its result.
 
     If `size` is large, use a thread, so that other requests can proceed.
@@ -85,7 +85,7 @@ async def run_in_thread_if_large(job: Callable[[], T], size: int) -> T:
     return await asyncio.to_thread(job) if size > _RUN_IN_THREAD_THRESHOLD_BYTES else job()
 
 
-async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, T]) -> T:
+async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Await `work`, but cancel it if it is slow and the client disconnects. The body must have been read.
 
     After a disconnect, this raises `RejectedRequest`, whose response no client receives.

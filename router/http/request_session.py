@@ -9,7 +9,7 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.query import Answer, Dialect, Mode, Rows, Statement, Value
-from raylite.policies.session import FIRST_PRIMARY, PRIMARY_ONLY_STATE, SessionState, begin
+from raylite.policies.session import FIRST_PRIMARY, PRIMARY_ONLY_STATE, SessionState, initial_session_state
 from raylite.router.execution.results import TimedResponse
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.http.ports import TargetDatabase
@@ -78,7 +78,7 @@ def _may_use_on_conflict_fail(statement: Statement) -> bool:
 def _initial_session_state(constraint: str | None) -> SessionState:
     if constraint is None:
         return PRIMARY_ONLY_STATE
-    return begin(constraint.strip()) if constraint.strip() else begin()
+    return initial_session_state(constraint.strip()) if constraint.strip() else initial_session_state()
 
 
 ROWS_AND_COLUMNS_FORMAT: Final = "ROWS_AND_COLUMNS"

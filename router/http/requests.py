@@ -71,7 +71,7 @@ def decode_request(body: bytes) -> tuple[list[StatementGroup], bool]:
     try:
         with pause_gc():
             sent_json: SqlWithParams | list[SqlWithParams] = _REQUEST_BODY_DECODER.decode(
-                _without_lone_surrogates(body)
+                _replace_lone_surrogate_escapes(body)
             )
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RefusedQuery(
@@ -84,7 +84,7 @@ def decode_request(body: bytes) -> tuple[list[StatementGroup], bool]:
 
 
 _gc_lock: Final = threading.Lock()
-_gc_was_enabled: Final[list[bool]] = []
+_gc_was_enabled_stack: Final[list[bool]] = []
 
 
 @contextmanager
@@ -95,14 +95,14 @@ def pause_gc() -> Generator[None]:
     thousand.
     """
     with _gc_lock:
-        _gc_was_enabled.append(gc.isenabled())
+        _gc_was_enabled_stack.append(gc.isenabled())
         gc.disable()
     try:
         yield
     finally:
         with _gc_lock:
-            was_enabled = _gc_was_enabled.pop()
-            if was_enabled and not _gc_was_enabled:
+            was_enabled = _gc_was_enabled_stack.pop()
+            if was_enabled and not _gc_was_enabled_stack:
                 gc.enable()
 
 
@@ -187,7 +187,7 @@ def _replace_lone_surrogates(text: str) -> str:
     return text if text.isascii() else _SURROGATE_PATTERN.sub("\ufffd", text)
 
 
-def _without_lone_surrogates(body: bytes) -> bytes:
+def _replace_lone_surrogate_escapes(body: bytes) -> bytes:
     """Replace each escaped lone surrogate in a JSON body with U+FFFD, because msgspec rejects lone surrogates."""
     if rb"\ud" not in body and rb"\uD" not in body:
         return body

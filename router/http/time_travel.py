@@ -11,11 +11,11 @@ from raylite.policies.errors import OutcomeUnknown, ParameterError, Unreachable
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.moments import describe_point_in_time, parse_bookmark_or_none, time_us
+from raylite.router.client.moments import describe_point_in_time, parse_bookmark_or_none, parse_time_us
 from raylite.router.http.endpoints import DATABASE_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule
-from raylite.router.http.models import Account, Moment, Name, Restored
+from raylite.router.http.models import AccountIdParameter, DatabaseNameOrIdParameter, Moment, Restored
 from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.reading import normalize_name_or_id
 
@@ -46,7 +46,10 @@ class TimeTravelRoutes:
         )
 
     async def get_bookmark(
-        self, account: Account, database: Name, timestamp: TimestampParameter = ""
+        self,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        timestamp: TimestampParameter = "",
     ) -> Response:
         """Get the current bookmark of a database, or its bookmark at a past time.
 
@@ -55,13 +58,13 @@ class TimeTravelRoutes:
         opened = await self._database_manager.open(normalize_name_or_id(database))
         if not timestamp:
             return success_response({"bookmark": await _current_bookmark(opened)})
-        time_us(timestamp)
+        parse_time_us(timestamp)
         return success_response({"bookmark": (await opened.at(timestamp)).bookmark})
 
     async def restore(
         self,
-        account: Account,
-        database: Name,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
         given: BookmarkParameter = "",
         timestamp: TimestampParameter = "",
     ) -> Response:
@@ -70,7 +73,7 @@ class TimeTravelRoutes:
         Send either `bookmark` or `timestamp`. The restore is a single write. To undo it, restore the database to the
         `previous_bookmark` in the response. Requires the `admin` scope.
         """
-        moment = _restore_target(given, timestamp)
+        moment = _checked_bookmark_or_timestamp(given, timestamp)
         opened = await self._database_manager.open(normalize_name_or_id(database))
         restored = await opened.restore(moment)
         message = (
@@ -82,13 +85,13 @@ class TimeTravelRoutes:
         )
 
 
-def _restore_target(bookmark: str, timestamp: str) -> str:
+def _checked_bookmark_or_timestamp(bookmark: str, timestamp: str) -> str:
     if bool(bookmark) == bool(timestamp):
         raise ParameterError("a restore requires either `bookmark` or `timestamp`, but not both")
     if bookmark and parse_bookmark_or_none(bookmark) is None:
         raise ParameterError(f"{bookmark[:80]!r} is not a valid bookmark")
     if timestamp:
-        time_us(timestamp)
+        parse_time_us(timestamp)
     return bookmark or timestamp
 
 

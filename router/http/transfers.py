@@ -25,7 +25,7 @@ from raylite.router.features.files.transfer.common import ProgressCallback, Step
 from raylite.router.http.error_text import error_text
 from raylite.router.http.reading import RejectedRequest
 
-T = TypeVar("T")
+JobResultT = TypeVar("JobResultT")
 
 _SPOOL_FULL_ADVICE: Final = "Try again after an import has finished or an export has been downloaded."
 
@@ -53,7 +53,9 @@ class SpoolDirectory:
         async with self._lock:
             return await threads.run_in_thread(self._allocate_path_within_quota)
 
-    def start_job(self, work: Callable[[ProgressCallback], Coroutine[object, object, T]]) -> TransferJob[T]:
+    def start_job(
+        self, work: Callable[[ProgressCallback], Coroutine[object, object, JobResultT]]
+    ) -> TransferJob[JobResultT]:
         """Start a background job that uses the spool's files. `close` cancels it."""
         job = TransferJob(work)
         self._job_tasks.add(job.task)
@@ -112,10 +114,10 @@ def _file_size(path: Path) -> int:
 _LOGGER: Final = logging.getLogger(__name__)
 
 
-class TransferJob(Generic[T]):
+class TransferJob(Generic[JobResultT]):
     """A running import or export. `work` receives a callback through which it reports its progress."""
 
-    def __init__(self, work: Callable[[ProgressCallback], Coroutine[object, object, T]]) -> None:
+    def __init__(self, work: Callable[[ProgressCallback], Coroutine[object, object, JobResultT]]) -> None:
         self._unreported_progress: Step | None = None
         self.task = asyncio.get_running_loop().create_task(work(self._record_progress))
         self.task.add_done_callback(_log_unexpected_job_error)
@@ -163,7 +165,7 @@ class TransferJob(Generic[T]):
         self._unreported_progress = step
 
 
-def _log_unexpected_job_error(task: asyncio.Task[T]) -> None:
+def _log_unexpected_job_error(task: asyncio.Task[JobResultT]) -> None:
     """Retrieve a job's exception, and log it if it is a bug.
 
     It is normal that no client polls for an expected error, so asyncio must not warn about it.
@@ -199,10 +201,10 @@ class Transfer(Protocol):
         ...
 
 
-K = TypeVar("K", bound=Transfer)
+TransferT = TypeVar("TransferT", bound=Transfer)
 
 
-class TransferTable(Generic[K]):
+class TransferTable(Generic[TransferT]):
     """A gateway's imports or exports by key, ordered by their last use. A table belongs to one event loop.
 
     Args:
@@ -212,10 +214,10 @@ class TransferTable(Generic[K]):
 
     def __init__(self, kind: str, missing_advice: str) -> None:
         self._transfer_kind, self._unknown_key_advice = kind, missing_advice
-        self._transfers: OrderedDict[str, K] = OrderedDict()
+        self._transfers: OrderedDict[str, TransferT] = OrderedDict()
         self._expiry_timers: dict[str, asyncio.TimerHandle] = {}
 
-    def add(self, make: Callable[[], K]) -> str:
+    def add(self, make: Callable[[], TransferT]) -> str:
         """Create a transfer with `make` and return its key.
 
         Raises `Overloaded` before that if no slot is free.
@@ -230,7 +232,7 @@ class TransferTable(Generic[K]):
         self.touch(key)
         return key
 
-    def get(self, key: str) -> K:
+    def get(self, key: str) -> TransferT:
         """Return a transfer and restart its expiry timer. Raises `RejectedRequest` for an unknown key."""
         if key not in self._transfers:
             raise RejectedRequest(
@@ -242,7 +244,7 @@ class TransferTable(Generic[K]):
         self.touch(key)
         return self._transfers[key]
 
-    def find(self, predicate: Callable[[K], bool]) -> str | None:
+    def find(self, predicate: Callable[[TransferT], bool]) -> str | None:
         """Return the key of the first transfer that matches a predicate, or None."""
         return next((key for key, one in self._transfers.items() if predicate(one)), None)
 

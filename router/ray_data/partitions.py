@@ -21,7 +21,7 @@ from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.client.sync import Database, Past, Session
 
 Number = int | float
-_COLUMNS_PER_STATEMENT = 400
+_COLUMNS_PER_SUMMARY_QUERY = 400
 """The number of columns that one statement summarizes, because a SQLite result has at most 2,000 columns."""
 _HAS_REAL_FLAG, _HAS_LARGE_INTEGER_FLAG = 1, 2
 """Flags for a column that has REAL values, and for one with integers too large to convert to REAL exactly."""
@@ -75,7 +75,7 @@ class PartitionedReadPlan(msgspec.Struct, frozen=True):
     columns: tuple[Column, ...] | None = None
 
 
-def plan(
+def plan_partitioned_read(
     database: Database, sql: str, params: Sequence[Value], count: int, column: str, regions: Sequence[str]
 ) -> PartitionedReadPlan:
     """Split the current result of `sql` into at most `count` partitions, assigned to `regions` in rotation.
@@ -126,8 +126,8 @@ def _describe_columns(source: Past, inner: str, params: Sequence[Value]) -> tupl
     """Return the columns of a query's result, with their types and their minimum and maximum values."""
     names = [str(one) for one in source.prepare(f"{inner} LIMIT 0").bind(*params).raw(column_names=True)[0]]
     found: list[Column] = []
-    for start in range(0, len(names), _COLUMNS_PER_STATEMENT):
-        some = names[start : start + _COLUMNS_PER_STATEMENT]
+    for start in range(0, len(names), _COLUMNS_PER_SUMMARY_QUERY):
+        some = names[start : start + _COLUMNS_PER_SUMMARY_QUERY]
         facts = InternalSqlText(f"SELECT {', '.join(map(_column_summary_sql, some))} FROM ({inner})")
         row = source.prepare(facts).bind(*params).raw()[0]
         found += [

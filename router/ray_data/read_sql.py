@@ -9,7 +9,7 @@ from raylite.router.client import api
 from raylite.router.client.sync import Database
 from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.parameters import to_sqlite_values
-from raylite.router.ray_data.partitions import plan
+from raylite.router.ray_data.partitions import plan_partitioned_read
 
 if TYPE_CHECKING:
     import ray.data
@@ -64,5 +64,5 @@ def read_sql(
         info = handle.info()
         regions = info.replicas or (info.region,)
     return dataset_from_plan(
-        plan(handle, sql, to_sqlite_values(params), parallelism, column, regions), options
+        plan_partitioned_read(handle, sql, to_sqlite_values(params), parallelism, column, regions), options
     )

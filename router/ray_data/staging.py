@@ -34,7 +34,7 @@ from raylite.router.features.files.tables.batches import ColumnBatch, RowEncoder
 from raylite.router.features.files.tables.options import Loaded, TableLoadOptions
 from raylite.router.features.files.tables.target import DESCRIBE_COLUMNS_SQL, TargetTable, check_table_name
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 _RETRY_BACKOFF: Final = Backoff(0.1, 2.0)
 _RANDOM_ID_BYTES: Final = 12
@@ -138,7 +138,7 @@ def _drop_table(database: Database, name: str) -> None:
     )
 
 
-def _call_with_retries(call: Callable[[], T], timeout_seconds: float = math.inf) -> T:
+def _call_with_retries(call: Callable[[], ResultT], timeout_seconds: float = math.inf) -> ResultT:
     """Repeat an idempotent call while the database fails over or is overloaded.
 
     A call that its own timeout interrupted is not repeated, because it would block other writes for as long again.

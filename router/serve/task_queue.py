@@ -32,7 +32,7 @@ _LEASE_SECONDS: Final = 30.0
 """How long a worker's claim on a task lasts unless the worker renews it."""
 _MAX_BACKOFF_SECONDS: Final = 60.0
 """The maximum delay before a failed task is retried."""
-_RETENTION_SECONDS: Final = 24 * 3600.0
+_FINISHED_TASK_RETENTION_SECONDS: Final = 24 * 3600.0
 """How long the result of a finished task is kept."""
 _CLEANUP_INTERVAL_SECONDS: Final = 600.0
 """The interval between deletions of expired results."""
@@ -408,4 +408,6 @@ class TaskQueue(TaskProcessorAdapter):
     def _delete_expired_tasks(self) -> None:
         """Delete the finished tasks whose results have expired."""
         old = f"status NOT IN ('PENDING', 'STARTED', 'RETRY') AND due < {_NOW_SQL} - ?"
-        self._database.prepare(f"DELETE FROM serve_tasks WHERE {old}").bind(_RETENTION_SECONDS).run()
+        self._database.prepare(f"DELETE FROM serve_tasks WHERE {old}").bind(
+            _FINISHED_TASK_RETENTION_SECONDS
+        ).run()

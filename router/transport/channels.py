@@ -21,7 +21,7 @@ _EVICTION_CANDIDATE_COUNT: Final = 8
 """Number of least recently used channels that are considered for closing whenever one opens."""
 
 
-class GuestConnection(Connection):
+class HostedActorConnection(Connection):
     """A connection to a hosted primary or replica.
 
     It tracks its transactions and transfers, which closing would end.
@@ -73,7 +73,7 @@ class ChannelCache:
 
     def __init__(self, transaction_seconds: float) -> None:
         self._transaction_timeout_seconds = transaction_seconds
-        self._open_channels: OrderedDict[str, tuple[GuestConnection, float]] = OrderedDict()
+        self._open_channels: OrderedDict[str, tuple[HostedActorConnection, float]] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._open_channels)
@@ -86,7 +86,7 @@ class ChannelCache:
         self._open_channels.move_to_end(actor)
         return found[0]
 
-    def add(self, actor: str, connection: GuestConnection) -> None:
+    def add(self, actor: str, connection: HostedActorConnection) -> None:
         """Keep a new channel until it closes."""
         self._open_channels[actor] = connection, boottime()
         self._open_channels.move_to_end(actor)

@@ -21,7 +21,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.query import Answer, Query
 from raylite.policies.system import Settings
-from raylite.router.transport.channels import ChannelCache, GuestConnection
+from raylite.router.transport.channels import ChannelCache, HostedActorConnection
 from raylite.router.transport.latency import RoundTripSamples, ping_until_closed
 
 
@@ -47,7 +47,7 @@ class ConnectionPool:
         self._channels = ChannelCache(settings.config.transaction_seconds)
 
     @cached_property
-    def _host_connection_pool(self) -> MultiplexedSocketPool:
+    def _host_actor_socket_pool(self) -> MultiplexedSocketPool:
         return MultiplexedSocketPool(
             self._client_identity,
             self._actor_client.endpoint,
@@ -94,18 +94,18 @@ class ConnectionPool:
 
     async def _dial(self, actor: str) -> Connection:
         if host := self._actor_client.host_of(actor):
-            return await self._open_channel(actor, await self._host_connection_pool.socket_to_process(host))
+            return await self._open_channel(actor, await self._host_actor_socket_pool.socket_to_process(host))
         endpoint = await self._actor_client.endpoint(actor)
         if endpoint.host_actor:
             return await self._open_channel(
-                actor, await self._host_connection_pool.socket_to_endpoint(endpoint)
+                actor, await self._host_actor_socket_pool.socket_to_endpoint(endpoint)
             )
         return await self._connect(actor, endpoint)
 
     async def _open_channel(self, actor: str, shared_socket: MultiplexedSocket) -> Connection:
         # After a refusal the caller refreshes its route, and with it `locations`. Asking the registry here instead
         # would cost one call for each guest of a host that has restarted.
-        connection = await shared_socket.open_channel(actor, self._client_side_actor, GuestConnection)
+        connection = await shared_socket.open_channel(actor, self._client_side_actor, HostedActorConnection)
         self._channels.add(actor, connection)
         return connection
 
@@ -177,7 +177,7 @@ class ConnectionPool:
         for dial in dials:
             dial.cancel()
         await asyncio.gather(*dials, return_exceptions=True)
-        await self._host_connection_pool.stop()
+        await self._host_actor_socket_pool.stop()
         await self._client_side_actor.connections.stop()
         for _, idle in self._blocking_connections.values():
             _close_idle_connections(idle)

@@ -19,7 +19,7 @@ They start short, because a sample taken during startup is often too high.
 """
 MAX_MEASURED_ACTORS: Final = 1024
 """Maximum number of actors whose round trips are kept. For a hosted primary or replica, its host is measured."""
-_TIMER_LATENESS_THRESHOLD_SECONDS: Final = 0.5
+_PROCESS_STALL_THRESHOLD_SECONDS: Final = 0.5
 """How late a ping's timeout must fire to show that this process was stalled, rather than the actor."""
 
 
@@ -83,7 +83,7 @@ async def ping_until_closed(connection: PingableConnection, measured: Callable[[
     )
     while connection.is_open:
         await asyncio.sleep(next(pauses))
-        late = loop.time() + limits.PRIMARY_UNRESPONSIVE_SECONDS + _TIMER_LATENESS_THRESHOLD_SECONDS
+        late = loop.time() + limits.PRIMARY_UNRESPONSIVE_SECONDS + _PROCESS_STALL_THRESHOLD_SECONDS
         try:
             measured(1000 * await connection.ping(limits.PRIMARY_UNRESPONSIVE_SECONDS))
         except Error:  # includes `Overloaded`: requests pile up on a silent peer

@@ -53,7 +53,7 @@ class LocalReplicas:
     ) -> None:
         self._settings, self._routing_table, self._region = settings, routing, region
         self._lookup_cache: SqlCache[_ReplicaLookup] = SqlCache(_LOOKUP_CACHE_SIZE)
-        self._idle_reset_interval_seconds = settings.hibernate_seconds / 4 or math.inf
+        self._keep_awake_interval_seconds = settings.hibernate_seconds / 4 or math.inf
         self._read_reporter = InProcessReadReporter(call)
 
     def get(self, route: Route) -> ReplicaReader | None:
@@ -71,7 +71,7 @@ class LocalReplicas:
             boottime(),
             self._lookup_cache.get(route.database_id),
         )
-        if cached is not None and now - cached.last_read_sent_to_actor_at > self._idle_reset_interval_seconds:
+        if cached is not None and now - cached.last_read_sent_to_actor_at > self._keep_awake_interval_seconds:
             cached.last_read_sent_to_actor_at = now
             return None
         if cached is not None and cached.actor == actor:

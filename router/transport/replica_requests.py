@@ -48,7 +48,7 @@ class ReplicaStartRequester:
 
     def __init__(self, call: ActorCall) -> None:
         self._call_actor, self._loop = call, asyncio.get_running_loop()
-        self._next_request_at: SqlCache[float] = SqlCache(MAX_ROUTES_PER_CLIENT)
+        self._next_request_at_by_replica: SqlCache[float] = SqlCache(MAX_ROUTES_PER_CLIENT)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._is_closed = False
 
@@ -58,8 +58,11 @@ class ReplicaStartRequester:
         Any thread may call this.
         """
         key = f"{route.database_id}:{route.on_demand_replica_region}"
-        if boottime() >= self._next_request_at.get(key, 0.0) and len(self._tasks) < MAX_REQUESTS_IN_FLIGHT:
-            self._next_request_at.put(key, boottime() + REQUEST_RETRY_INTERVAL_SECONDS)
+        if (
+            boottime() >= self._next_request_at_by_replica.get(key, 0.0)
+            and len(self._tasks) < MAX_REQUESTS_IN_FLIGHT
+        ):
+            self._next_request_at_by_replica.put(key, boottime() + REQUEST_RETRY_INTERVAL_SECONDS)
             with contextlib.suppress(RuntimeError):  # the event loop has closed
                 self._loop.call_soon_threadsafe(
                     self._start_request_task, key, name, route.on_demand_replica_region
@@ -67,7 +70,7 @@ class ReplicaStartRequester:
 
     def _start_request_task(self, key: str, name: str, region: str) -> None:
         if len(self._tasks) >= MAX_REQUESTS_IN_FLIGHT:
-            self._next_request_at.pop(key, None)
+            self._next_request_at_by_replica.pop(key, None)
         elif key not in self._tasks and not self._is_closed:
             self._tasks[key] = self._loop.create_task(self._send(name, region))
             self._tasks[key].add_done_callback(lambda _: self._tasks.pop(key))

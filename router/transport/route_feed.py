@@ -54,7 +54,7 @@ class RouteSubscription:
                 RoutingMethods,
                 self._call_actor,
                 ROUTING_ACTOR_NAME,
-                limits.ROUTE_POLL_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,
+                limits.ROUTE_LONG_POLL_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,
             )
             try:
                 changes = await routing.watch(self._subscription_id, self._routing_table_version)

@@ -17,7 +17,7 @@ import psutil
 from ray.util import get_node_ip_address
 
 from raylite.actors.cluster import ray_node
-from raylite.actors.cluster.system import OBJECT_STORE_BYTES, is_listening
+from raylite.actors.cluster.system import RAY_OBJECT_STORE_BYTES, is_listening
 from raylite.router.cli.lifecycle.cluster import free_ports
 
 ROOT = Path(__file__).parents[2]
@@ -84,10 +84,19 @@ class RayProcesses:
     def start_redis(self):
         """Start a Redis server that keeps nothing on disk, and return its address."""
         port = free_ports(1)[0]
-        options = ["--bind", ray_node.LOOPBACK, "--port", str(port), "--save", "", "--dir", str(self.folder)]
+        options = [
+            "--bind",
+            ray_node.LOOPBACK_IP,
+            "--port",
+            str(port),
+            "--save",
+            "",
+            "--dir",
+            str(self.folder),
+        ]
         self.spawn("redis", ["redis-server", *options])
-        until(lambda: is_listening(f"{ray_node.LOOPBACK}:{port}"), "Redis")
-        return f"{ray_node.LOOPBACK}:{port}"
+        until(lambda: is_listening(f"{ray_node.LOOPBACK_IP}:{port}"), "Redis")
+        return f"{ray_node.LOOPBACK_IP}:{port}"
 
     def start_head(self, **variables):
         # Ray would take a killed head's file, and the workers on this machine, for a running head.
@@ -105,7 +114,7 @@ class RayProcesses:
     def _start_node(self, name, options, variables):
         command = [
             *ray_node.RAY_COMMAND, "start", "--block", *options,
-            "--num-cpus=1", f"--object-store-memory={OBJECT_STORE_BYTES}", "--min-worker-port=0",
+            "--num-cpus=1", f"--object-store-memory={RAY_OBJECT_STORE_BYTES}", "--min-worker-port=0",
             "--max-worker-port=0", "--dashboard-agent-listen-port=0", "--disable-usage-stats",
             f"--temp-dir={self.temp_dir(name)}",
         ]  # fmt: skip

@@ -29,7 +29,7 @@ SCRIPTS = (
 
 def configuration(address):
     def worker(name, **labels):
-        resources = {"CPU": 1, name: 1, "object_store_memory": system.OBJECT_STORE_BYTES}
+        resources = {"CPU": 1, name: 1, "object_store_memory": system.RAY_OBJECT_STORE_BYTES}
         return {
             "resources": resources,
             "labels": labels,
@@ -85,7 +85,7 @@ def address(tmp_path):
     command = [
         *ray_node.RAY_COMMAND, "start", "--head", "--block", f"--port={port}", "--num-cpus=2",
         "--include-dashboard=false", "--min-worker-port=0", "--max-worker-port=0", "--dashboard-agent-listen-port=0",
-        f"--object-store-memory={system.OBJECT_STORE_BYTES}", f"--autoscaling-config={tmp_path / 'cluster.json'}",
+        f"--object-store-memory={system.RAY_OBJECT_STORE_BYTES}", f"--autoscaling-config={tmp_path / 'cluster.json'}",
     ]  # fmt: skip
     with pytest.MonkeyPatch.context() as patch, log.open("w") as output:
         shared = {

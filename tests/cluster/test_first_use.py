@@ -18,7 +18,7 @@ from raylite.policies.errors import Corrupt
 from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy as Within
 
-with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK), ray_node.patch_ray_process_commands():
+with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK_IP), ray_node.patch_ray_process_commands():
     ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
 group = placement_group([{"CPU": 4}])
 here = Within(group, placement_group_capture_child_tasks=True)
@@ -73,12 +73,12 @@ def add(number):
 
 with raylite.local(sys.argv[1]):
     add(1)
-with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK), ray_node.patch_ray_process_commands():
+with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK_IP), ray_node.patch_ray_process_commands():
     ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
 raylite.init(data_dir=sys.argv[1])
 add(2)
 ray.shutdown()
-with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK), ray_node.patch_ray_process_commands():
+with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK_IP), ray_node.patch_ray_process_commands():
     ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
 raylite.init(data_dir=sys.argv[1])  # another cluster: that of before is left by itself
 add(3)

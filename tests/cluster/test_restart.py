@@ -164,7 +164,7 @@ from raylite.actors.cluster import ray_node, system
 def interrupted(*_):
     raise KeyboardInterrupt
 
-with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK), ray_node.patch_ray_process_commands():
+with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK_IP), ray_node.patch_ray_process_commands():
     ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
 found, system._bootstrap_registry_log = system._bootstrap_registry_log, interrupted
 with contextlib.suppress(KeyboardInterrupt):

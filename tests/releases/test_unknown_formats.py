@@ -41,7 +41,7 @@ def later_directory(directory):
 def later_store(directory):
     store = open_store(str(directory / "cold"))
     store.put(
-        f"{marker.LATER_OWNER_MARKERS_FOLDER}/00000001",
+        f"{marker.SUCCESSOR_OWNER_MARKERS_FOLDER}/00000001",
         codec.encode_envelope(b"RLCY", marker.read_store_owner(store), LATER),
     )
 

@@ -189,7 +189,9 @@ class World:
             case ForwardChunks():
                 self._send(name, to, self._append(core, to, effect, effect.chunks))
             case SendAppend():
-                chunks = core.leader.chunk_window.run(effect.first_chunk_ordinal, effect.end_chunk_ordinal)
+                chunks = core.leader.chunk_window.chunks_in_range(
+                    effect.first_chunk_ordinal, effect.end_chunk_ordinal
+                )
                 data = [self.entries.encoded(self.entries.show(chunk)) for chunk in chunks]
                 self._send(name, to, self._append(core, to, effect, data))
 

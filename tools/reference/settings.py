@@ -25,12 +25,12 @@ def render() -> str:
     for name in config.Config.__struct_fields__:
         docstring = fields[name].docstring
         meaning = Docstring(name, docstring and docstring.value).text
-        if name in config.CHOICES:
-            bounds = ", ".join(_format(name, one) for one in config.CHOICES[name])
+        if name in config.CHOICES_BY_SETTING:
+            bounds = ", ".join(_format(name, one) for one in config.CHOICES_BY_SETTING[name])
         elif name == "actor_ports":
             bounds = "`any`, or `FIRST-LAST` from 1024 to 65535"
         else:
-            bounds = " to ".join(_format(name, one) for one in config.RANGES[name])
+            bounds = " to ".join(_format(name, one) for one in config.RANGES_BY_SETTING[name])
         rows.append((f"`{name}`", _format(name, getattr(config.DEFAULT_CONFIG, name)), bounds, meaning))
     header = ("Name", "Default", "Range", "Meaning")
     return page("Settings", "policies/config.py", INTRODUCTION, table(header, rows))

@@ -9,8 +9,13 @@ from collections.abc import Sequence
 from raylite.actors.features.calls.pool import FunctionProcess
 from raylite.actors.features.calls.protocol import SHORT_CALL_THRESHOLD_SECONDS
 from raylite.actors.features.calls.recording import QueryRecording
-from raylite.actors.features.calls.run import CALL_TRANSACTION_ID, CallContext, Evicted, FunctionCallRunner
-from raylite.actors.platform.cancellation import cancelled_queries
+from raylite.actors.features.calls.run import (
+    CALL_TRANSACTION_ID,
+    CallContext,
+    CallEvictedFromGroup,
+    FunctionCallRunner,
+)
+from raylite.actors.platform.cancellation import cancelled_query_numbers
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import SEE_QUERIES_COMMAND_HINT
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -122,7 +127,7 @@ class FunctionCallGroup(JobGroup):
         )
         is_new = (
             not call.repeated
-            and call.number not in cancelled_queries
+            and call.number not in cancelled_query_numbers
             and self._primary_file.find_result_by_idempotency_key(call) is None
         )
         return call if is_in_time and is_new else None
@@ -141,7 +146,7 @@ class FunctionCallGroup(JobGroup):
         call, file = job.query, self._primary_file
         assert isinstance(call, Call), "the writer groups calls only with calls"
         result = file.find_result_by_idempotency_key(call)
-        if result is None and call.number in cancelled_queries:
+        if result is None and call.number in cancelled_query_numbers:
             result = file.build_skipped_query_result(Cancelled(f"the function {call.function_name}"))
         if result is None and boottime() >= job.queue_deadline:
             what = (
@@ -172,7 +177,7 @@ class FunctionCallGroup(JobGroup):
         )
         try:
             execution = run.run(job.queue_deadline, evict_at, self._peek_next_call())
-        except Evicted:
+        except CallEvictedFromGroup:
             self.jobs_to_run_alone.append(job)
             return 0
         self._completed_calls.append((job, run, execution))

@@ -18,7 +18,7 @@ from raylite.actors.features.calls.protocol import (
     Step,
 )
 from raylite.actors.features.calls.recording import QueryRecording
-from raylite.actors.platform.cancellation import cancelled_queries
+from raylite.actors.platform.cancellation import cancelled_query_numbers
 from raylite.actors.platform.child import PIPE_POLL_SECONDS
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -61,7 +61,7 @@ class CallContext:
     process_pool: FunctionProcessPool
 
 
-class Evicted(Exception):
+class CallEvictedFromGroup(Exception):
     """A user's function was stopped, because earlier calls in the same transaction have waited too long to commit.
 
     The function then runs again in a transaction of its own.
@@ -103,7 +103,7 @@ class FunctionCallRunner:
         self.keeps_writes = self._has_written = False
         self._session_counters = call.recalls or (0, 0)
         self._printed_output = bytearray(), bytearray()
-        self._started_at = self._times_out_at = self._group_wait_deadline = 0.0
+        self._started_at = self._times_out_at = self._evict_from_group_at = 0.0
         self._fatal_error: Error | None = None
         self._error_that_caused_rollback: Error | None = None
         self._sql_duration_ms = 0.0
@@ -114,10 +114,10 @@ class FunctionCallRunner:
 
         Args:
             deadline: When the call times out.
-            evict_at: When to stop the function, roll back its savepoint and raise `Evicted`.
+            evict_at: When to stop the function, roll back its savepoint and raise `CallEvictedFromGroup`.
             following: The next call of the group, which is sent to the process in advance.
         """
-        self._started_at, self._group_wait_deadline = boottime(), evict_at
+        self._started_at, self._evict_from_group_at = boottime(), evict_at
         self._times_out_at = min(deadline, self._started_at + self._context.config.transaction_seconds)
         engine = self._primary_file.engine
         try:
@@ -200,7 +200,7 @@ class FunctionCallRunner:
             reason = f"a statement failed: {self._error_that_caused_rollback.summary}"
             return error_to_failure(TransactionLost(self._context.database, reason))
         call, now = self.call, boottime()
-        seconds = min(self._times_out_at - now, self._group_wait_deadline - now, step.seconds)
+        seconds = min(self._times_out_at - now, self._evict_from_group_at - now, step.seconds)
         query = Query(
             call.database, step.query_mode, step.statements, "", seconds, number=call.number,
             transaction=CALL_TRANSACTION_ID,
@@ -267,12 +267,12 @@ class FunctionCallRunner:
         """Raise if the function was interrupted, cancelled or evicted, or has exceeded its time or memory limit."""
         if self._is_interrupted():
             raise Interrupted("the function")
-        if self.call.number in cancelled_queries:
+        if self.call.number in cancelled_query_numbers:
             raise Cancelled(f"the function {self.call.function_name}")
         now = boottime()
         self._check_time_limit(now)
-        if now >= self._group_wait_deadline:
-            raise Evicted
+        if now >= self._evict_from_group_at:
+            raise CallEvictedFromGroup
         if now >= self._process.memory_measured_at + PIPE_POLL_SECONDS:
             self._check_memory_limit(now)
 

@@ -49,7 +49,7 @@ _LAST_TRIMMABLE_ROW_SQL: Final = add_secret_cache_comment(f"""
     ), 1e19) ORDER BY position DESC LIMIT 1
 """)
 _RETENTION_TO_TRIM_SLACK_RATIO: Final = 16
-_MAX_TRIM_SLACK_SECONDS: Final = 60.0
+_MAX_SECONDS_PAST_RETENTION: Final = 60.0
 """The longest time that a change may outlive the feed's retention period.
 
 This slack makes trimming run in batches, so most writes do not pay for it.
@@ -131,7 +131,7 @@ class FeedStore:
                     _APPEND_CHANGE_SQL, head, transaction, now_us, continues, body
                 )
             slack_seconds = min(
-                settings.keep_seconds / _RETENTION_TO_TRIM_SLACK_RATIO, _MAX_TRIM_SLACK_SECONDS
+                settings.keep_seconds / _RETENTION_TO_TRIM_SLACK_RATIO, _MAX_SECONDS_PAST_RETENTION
             )
             expired_us = now_us - settings.keep_seconds * 1e6
             is_old = oldest_us is not None and oldest_us < expired_us - slack_seconds * 1e6

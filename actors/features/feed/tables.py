@@ -21,7 +21,7 @@ from raylite.policies.features.feed import (
 )
 from raylite.policies.features.vectors import is_vector_index_object
 
-_XINFO_VIRTUAL_COLUMN_CODE: Final = 2
+_TABLE_XINFO_VIRTUAL_COLUMN: Final = 2
 """The value of `hidden` in `PRAGMA table_xinfo` for a VIRTUAL generated column."""
 _RESERVED_TABLE_PREFIXES: Final = (b"sqlite_", b"_raylite_")
 _TABLE_DEFINITION_SQL: Final = (
@@ -148,7 +148,7 @@ class FeedSettingsPlanner:
         columns = self._internal_sql.execute(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
         for _, column, *_, hidden in columns:
             if (
-                hidden == _XINFO_VIRTUAL_COLUMN_CODE
+                hidden == _TABLE_XINFO_VIRTUAL_COLUMN
             ):  # APSW cannot read the rows of such a table in the preupdate hook
                 raise NotAllowed(
                     f"the VIRTUAL generated column {column!r} in the change feed of table {name!r}",

@@ -10,7 +10,7 @@ from raylite.actors.sqlite.connection import load_regexp
 from raylite.actors.sqlite.functions import add_functions
 
 
-def add_file_functions(connection: apsw.Connection) -> None:
+def register_schema_sql_functions(connection: apsw.Connection) -> None:
     """Register the SQL functions that constraints and indexes may call, on a connection to an import or export.
 
     The virtual tables of the vec1 extension stay unavailable.

@@ -56,7 +56,7 @@ def apply_uploaded_file(
 
 def _run_load_job(engine: Engine, load: FileLoadState, job: TransactionJob, seconds: float) -> Error | None:
     execution = engine.execute_job(
-        job, seconds, poll=load.check, keeps_results=load.collects_statement_results
+        job, seconds, poll=load.raise_if_aborted, keeps_results=load.collects_statement_results
     )
     if execution.error is None:
         load.results = execution.results
@@ -81,12 +81,12 @@ def _load_sql(engine: Engine, load: FileLoadState, seconds: float) -> Error | No
                     statement.file_end_offset,
                     engine.tracer.job_statement_count,
                 )
-                load.check()
+                load.raise_if_aborted()
             location = "at the end of"
             transaction.prepare_commit()
 
     if (error := _run_load_job(engine, load, run_file, seconds)) is not None:
-        return _add_error_location(error, f"{location} {load.name}") if location else error
+        return _add_error_location(error, f"{location} {load.file_name_in_errors}") if location else error
     load.changed_row_count, load.rows_read = (
         counter.total_changes() - changes_before,
         engine.tracer.job_rows_scanned,
@@ -133,7 +133,7 @@ def open_immutable_database(path: Path) -> apsw.Connection:
 
 def _read_statements(load: FileLoadState) -> Iterator[FileStatement]:
     with translate_file_errors(load.path), load.path.open("rb") as file:
-        yield from file_statements(file, load.name)
+        yield from file_statements(file, load.file_name_in_errors)
 
 
 def _add_error_location(error: Error, where: str) -> Error:

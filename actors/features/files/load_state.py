@@ -17,8 +17,8 @@ class FileLoadState:
     The database's thread writes the progress and the results, and any thread may read them.
 
     Attributes:
-        check: Polled while the file is applied. It raises to abort the load.
-        name: What error messages call the file.
+        raise_if_aborted: Polled while the file is applied. It raises to abort the load.
+        file_name_in_errors: What error messages call the file.
         collects_statement_results: Whether to collect `results`.
         applied_bytes: The bytes of the file that have been applied.
         statement_count: The SQL statements that have run.
@@ -30,8 +30,8 @@ class FileLoadState:
 
     path: Path
     file_format: TransferFormat
-    check: Callable[[], None]
-    name: str = UNNAMED_FILE_LABEL
+    raise_if_aborted: Callable[[], None]
+    file_name_in_errors: str = UNNAMED_FILE_LABEL
     collects_statement_results: bool = False
     applied_bytes: int = 0
     statement_count: int = 0

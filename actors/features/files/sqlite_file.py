@@ -7,7 +7,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.features.feed.store import remove_feed
-from raylite.actors.features.files.functions import add_file_functions
+from raylite.actors.features.files.functions import register_schema_sql_functions
 from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.vectors.files import (
     check_schema_avoids_vec1,
@@ -40,7 +40,7 @@ def import_sqlite_file(load: FileLoadState, engine: Engine) -> None:
 
     def watch(pages: int) -> None:
         load.applied_bytes = PAGE_SIZE * pages
-        load.check()
+        load.raise_if_aborted()
 
     # The file is our own copy. On a read-only connection, SQLite would overlook an unparsable schema.
     source = apsw.Connection(str(load.path), flags=apsw.SQLITE_OPEN_READWRITE)
@@ -59,7 +59,7 @@ def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> No
 
     def check() -> bool:
         try:
-            load.check()
+            load.raise_if_aborted()
         except Error as error:  # a progress handler cannot raise, so the error is raised below
             stopped.append(error)
         return bool(stopped)
@@ -74,7 +74,7 @@ def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> No
     source.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
     source.set_progress_handler(check, _VM_STEPS_PER_PROGRESS_CALLBACK)
-    add_file_functions(source)
+    register_schema_sql_functions(source)
     try:
         _check_format_and_integrity(typed_connection(source))
         remove_feed(

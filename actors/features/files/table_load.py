@@ -29,7 +29,7 @@ from raylite.policies.features.vector_guard import check_not_vector_table
 from raylite.policies.query import Value
 from raylite.policies.sql.tokens import quote_identifier
 
-T = TypeVar("T")
+DecodedT = TypeVar("DecodedT")
 
 _MAX_ROWS_PER_INSERT: Final = 100
 _MAX_VALUES_PER_INSERT: Final = 2000
@@ -79,7 +79,7 @@ class TableLoader:
                 self._execute(create)
         self._postpone_foreign_key_checks(target.table)
         for encoded in chunks:
-            load.check()
+            load.raise_if_aborted()
             self._engine.deadline.check(boottime())
             load.changed_row_count += self._insert_chunk(
                 target.table, _decode_message(encoded, RowChunk), load.changed_row_count
@@ -218,7 +218,7 @@ def _read_length_prefix(file: BinaryIO) -> int:
     return length
 
 
-def _decode_message(encoded: bytes, kind: type[T]) -> T:
+def _decode_message(encoded: bytes, kind: type[DecodedT]) -> DecodedT:
     try:
         return msgspec.msgpack.decode(encoded, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

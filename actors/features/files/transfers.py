@@ -44,10 +44,10 @@ class Transfer(Protocol):
         ...
 
 
-T = TypeVar("T", bound=Transfer)
+TransferT = TypeVar("TransferT", bound=Transfer)
 
 
-class OpenTransfers(Generic[T]):
+class OpenTransfers(Generic[TransferT]):
     """The open imports, or the open exports, of one actor.
 
     All methods must be called on the event loop. No transfer can be opened after `stop`.
@@ -55,7 +55,7 @@ class OpenTransfers(Generic[T]):
 
     def __init__(self, owner: str) -> None:
         self._actor_name = owner
-        self._transfers_by_id: dict[str, T] = {}
+        self._transfers_by_id: dict[str, TransferT] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
         self._reserved_slots = 0
@@ -80,7 +80,7 @@ class OpenTransfers(Generic[T]):
         """Give back a reserved slot, because its transfer could not be opened."""
         self._reserved_slots -= 1
 
-    def add(self, transfer: T) -> str:
+    def add(self, transfer: TransferT) -> str:
         """Put a transfer into its reserved slot, and return its id. It expires after a time without requests."""
         self._reserved_slots -= 1
         key = token_hex(8)
@@ -90,7 +90,7 @@ class OpenTransfers(Generic[T]):
             self.end_transfer(key)
         return key
 
-    def get(self, key: str) -> T:
+    def get(self, key: str) -> TransferT:
         """Return the transfer with this id, and restart its idle timer. Raise `Unreachable` if there is none."""
         transfer = self._transfers_by_id.get(key)
         if transfer is None:

@@ -27,7 +27,7 @@ class LiveQueryCpuBudget:
     def __init__(self) -> None:
         self.waiting_poll_count = 0
         self.paused_query_heap: list[tuple[float, int, asyncio.Event]] = []
-        self._pause_sequence_number = 0
+        self._pause_heap_tiebreaker = 0
         self._cpu_seconds_earned_per_query = self._earned_cpu_updated_at = 0.0
         self._pause_end_timer: asyncio.TimerHandle | None = None
 
@@ -37,11 +37,11 @@ class LiveQueryCpuBudget:
         The cost counts even if the sleep is cancelled.
         """
         self._accrue_earned_cpu_time()
-        self._pause_sequence_number += 1
+        self._pause_heap_tiebreaker += 1
         ended = asyncio.Event()
         heapq.heappush(
             self.paused_query_heap,
-            (self._cpu_seconds_earned_per_query + cost_seconds, self._pause_sequence_number, ended),
+            (self._cpu_seconds_earned_per_query + cost_seconds, self._pause_heap_tiebreaker, ended),
         )
         self._end_due_pauses()
         await ended.wait()

@@ -29,7 +29,7 @@ from raylite.policies.query import Value
 
 VALIDATE_VECTOR_FUNCTION_NAME: Final = "raylite_vector_check"
 ROW_CHANGED_FUNCTION_NAME: Final = "raylite_vector_changed"
-_BUCKET_COUNT_GROWTH_EXPONENT: Final = 0.3
+_PROBED_BUCKETS_GROWTH_EXPONENT: Final = 0.3
 """The exponent by which the number of index buckets to search grows with k, the number of neighbours wanted.
 
 Ten times the neighbours need about twice the buckets.
@@ -47,7 +47,7 @@ class VectorFunctions(EngineExtension):
 
     def __init__(self, engine: Engine, on_backlog: Callable[[], None] = lambda: None) -> None:
         self._connection, self._authorizer = engine.connection, engine.authorizer
-        self._set_profiling, self._on_indexing_backlog = engine.tracer.set_profiling, on_backlog
+        self._set_sql_profiling, self._on_indexing_backlog = engine.tracer.set_profiling, on_backlog
         self._changed_row_count = 0
         vec1.load_restricted_extension(engine.connection)
         create = engine.connection.create_scalar_function
@@ -76,12 +76,12 @@ class VectorFunctions(EngineExtension):
         vec1 runs a statement for each bucket that it scans, and each callback would have to take the GIL.
         """
         before, self._authorizer.is_bypassed = self._authorizer.is_bypassed, True
-        self._set_profiling(False)
+        self._set_sql_profiling(False)
         try:
             yield
         finally:
             self._authorizer.is_bypassed = before
-            self._set_profiling(True)
+            self._set_sql_profiling(True)
 
     def _describe_indexes_json(self) -> str:
         with self.bypass_authorizer():
@@ -134,7 +134,9 @@ class VectorFunctions(EngineExtension):
         if count > limits.VECTOR_CANDIDATES:
             return None
         probes = math.ceil(
-            build.probed_bucket_count * effort * (k / TUNED_NEIGHBOUR_COUNT) ** _BUCKET_COUNT_GROWTH_EXPONENT
+            build.probed_bucket_count
+            * effort
+            * (k / TUNED_NEIGHBOUR_COUNT) ** _PROBED_BUCKETS_GROWTH_EXPONENT
         )
         try:
             with self.bypass_authorizer():

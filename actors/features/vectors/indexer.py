@@ -61,7 +61,7 @@ class VectorIndexer:
         self._readability_checked_build_ids: set[int] = set()
         self._unreadable_builds: dict[int, str] = {}
         self._columns_with_rebuilt_index: set[tuple[bytes, bytes]] = set()
-        self._round_robin_counter = 0
+        self._build_round_robin_counter = 0
         self._are_triggers_up_to_date = False
 
     def has_catalog_tables(self) -> bool:
@@ -93,8 +93,8 @@ class VectorIndexer:
         ) is not None:
             self._rebuild_unreadable_index(unreadable)
         elif behind := [one for one in builds if self._has_indexing_backlog(one)]:
-            self._round_robin_counter += 1
-            self._index_pending_rows(behind[self._round_robin_counter % len(behind)])
+            self._build_round_robin_counter += 1
+            self._index_pending_rows(behind[self._build_round_robin_counter % len(behind)])
         else:
             for table in (
                 (INDEX_REQUESTS_TABLE,)

@@ -26,17 +26,17 @@ _REFUSED_FUNCTION_ADVICE: Final = {
     "vec1_train": "Training cannot be interrupted. Use `create_vector_index`, which trains in the client.",
     "vec1_config": "The setting would affect other clients. Pass `effort` to `vector_search` instead.",
 }
-_SCALAR_ARGUMENT_COUNTS: Final = {
+_ARGUMENT_COUNTS_BY_FUNCTION: Final = {
     "vec1_cos_distance": 2, "vec1_l2_distance": 2, "vec1_to_json": 1, "vec1_to_json_f": 1, "vec1_to_json_i": 1,
 }  # fmt: skip
 """The vec1 extension's scalar functions that a CHECK constraint can call, with their numbers of arguments."""
 _MODEL_HEADER: Final = struct.Struct(">6I")
 """The binary header of a trained vec1 model: version, flags, dimensions, codebooks, buckets and metric."""
 _MODEL_VERSION: Final = 4
-_MODEL_FLAGS: Final = 1
+_REQUIRED_MODEL_FLAGS: Final = 1
 """The flags that a model's header must have: product quantization of whole vectors, without a rotation."""
 _DISTANCE_METRIC_CODES: Final = {"l2": 1, "cosine": 2}
-_CODEBOOK_ENTRIES: Final = 256
+_CENTROIDS_PER_CODEBOOK: Final = 256
 
 
 def load_extension(connection: Connection) -> None:
@@ -76,7 +76,7 @@ def add_scalar_functions(connection: apsw.Connection) -> None:
         result: apsw.SQLiteValue = scratch().execute(sql, values).get
         return result
 
-    for name, count in _SCALAR_ARGUMENT_COUNTS.items():
+    for name, count in _ARGUMENT_COUNTS_BY_FUNCTION.items():
         sql = f"SELECT {name}({', '.join('?' * count)})"
         connection.create_scalar_function(name, partial(call, sql), count, flags=apsw.SQLITE_INNOCUOUS)
     _override_from_json_function(connection)
@@ -122,14 +122,14 @@ def find_model_problem(model: bytes, metric: str, dimensions: int) -> str:
     version, flags, elements, codebooks, buckets, distance = _MODEL_HEADER.unpack_from(model)
     if version != _MODEL_VERSION:
         return f"the model has vec1's format {version}, but this release of raylite reads format {_MODEL_VERSION}"
-    if (flags, elements, distance) != (_MODEL_FLAGS, dimensions, _DISTANCE_METRIC_CODES[metric]):
+    if (flags, elements, distance) != (_REQUIRED_MODEL_FLAGS, dimensions, _DISTANCE_METRIC_CODES[metric]):
         return "the model was not trained for this index"
     if not (
         limits.MIN_VECTOR_DIMENSIONS_FOR_TRAINING <= codebooks <= elements
         and 2 <= buckets <= limits.MAX_VECTOR_INDEX_BUCKETS
     ):
         return "the model's header is corrupt"
-    values = _CODEBOOK_ENTRIES * codebooks * -(-elements // codebooks) + buckets * elements
+    values = _CENTROIDS_PER_CODEBOOK * codebooks * -(-elements // codebooks) + buckets * elements
     if len(model) != _MODEL_HEADER.size + VECTOR_ELEMENT_BYTES * values:
         return "the model has the wrong size"
     limit = MAX_SQUARED_NORM**0.5

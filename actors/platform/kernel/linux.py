@@ -117,7 +117,7 @@ def release_memory() -> None:
 def name_thread(name: str) -> None:
     """Name the calling thread. Its id is appended, because the threads that it starts inherit the name."""
     with contextlib.suppress(OSError):
-        Path("/proc/thread-self/comm").write_text(_thread_name(name, str(threading.get_native_id())))
+        Path("/proc/thread-self/comm").write_text(_thread_name_with_id(name, str(threading.get_native_id())))
 
 
 def thread_cpu_usage(pid: int, name: str) -> tuple[int | None, float]:
@@ -125,7 +125,9 @@ def thread_cpu_usage(pid: int, name: str) -> tuple[int | None, float]:
     with contextlib.suppress(OSError):
         for task in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(OSError):  # another thread has just ended
-                if (task / "comm").read_text(errors="replace").rstrip("\n") != _thread_name(name, task.name):
+                if (task / "comm").read_text(errors="replace").rstrip("\n") != _thread_name_with_id(
+                    name, task.name
+                ):
                     continue
                 status = dict(line.partition(":")[::2] for line in (task / "status").read_text().splitlines())
                 counts = [int(value) for key, value in status.items() if key.endswith("ctxt_switches")]
@@ -135,5 +137,5 @@ def thread_cpu_usage(pid: int, name: str) -> tuple[int | None, float]:
     return None, 0.0
 
 
-def _thread_name(name: str, thread_id: str) -> str:
+def _thread_name_with_id(name: str, thread_id: str) -> str:
     return f"{name}-{thread_id}"[:_MAX_THREAD_NAME_BYTES]

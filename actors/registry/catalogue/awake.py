@@ -74,7 +74,7 @@ class AwakeDatabases:
             for one in sorted(self.guests(host))
         )
 
-    def occupied_slots(self, host: str) -> int:
+    def occupied_slot_count(self, host: str) -> int:
         """Return the number of actors in a host, or of dedicated databases if `host` is "". Reserved slots count."""
         placed = self._guests_by_host.get(host, {}) if host else self.dedicated_database_names
         return len(placed) + sum(one == host for one in self._reserved_host_by_actor.values())

@@ -36,10 +36,10 @@ _SELECT_DATABASES_SQL = (
     f"SELECT {DATABASE_COLUMNS}, parent, bookmark, time_us, rebuilt FROM databases"
     " LEFT JOIN forks USING (id) LEFT JOIN rebuilt USING (id)"
 )
-_AWAKE_CONDITION = "state IN ('active', 'recovering')"
+_IS_AWAKE_SQL_CONDITION = "state IN ('active', 'recovering')"
 """The SQL condition that selects awake databases. It matches the partial index `awake`."""
 _CLEAR_MEMBERS_SQL = (
-    f"members = NULL, hosts = '{{}}', state = iif({_AWAKE_CONDITION}, 'recovering', 'creating')"
+    f"members = NULL, hosts = '{{}}', state = iif({_IS_AWAKE_SQL_CONDITION}, 'recovering', 'creating')"
 )
 
 RunQuery = Callable[[Query], Awaitable[Answer | Failure]]
@@ -215,7 +215,7 @@ class Catalogue:
         assert isinstance(count, int), "the table is STRICT"
         return count
 
-    async def list_page_using_followers(
+    async def list_databases_using_followers(
         self, followers: Collection[str], after: str, limit: int
     ) -> list[DatabaseEntry]:
         """Return one page of the databases in which one of the followers is a member, sorted by name."""
@@ -240,7 +240,7 @@ class Catalogue:
             if not {*wanted} <= {*before}:
                 update = (
                     "UPDATE databases SET replicas = ? WHERE replication = ? AND "
-                    f"replicas = ? AND NOT {_AWAKE_CONDITION}"
+                    f"replicas = ? AND NOT {_IS_AWAKE_SQL_CONDITION}"
                 )
                 await self.run(update, ",".join(wanted), replication, replicas)
 
@@ -366,7 +366,7 @@ class Catalogue:
 
 
 def _name_filter_sql_condition(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
-    condition = _AWAKE_CONDITION if awake else "TRUE"
+    condition = _IS_AWAKE_SQL_CONDITION if awake else "TRUE"
     return (condition, ()) if pattern in ("", "*") else (f"{condition} AND name GLOB ?", (pattern,))
 
 

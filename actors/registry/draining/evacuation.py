@@ -37,7 +37,7 @@ from raylite.policies.system import (
     primary_name,
 )
 
-T = TypeVar("T")
+ItemT = TypeVar("ItemT")
 
 _PAUSE_AFTER_ACTOR_MOVE_SECONDS: Final = 0.1
 """Pause after a move. It keeps a move that had no effect from being repeated in a tight loop."""
@@ -257,12 +257,12 @@ def _evacuation_order_of_actor(actor: str) -> int:
 
 
 async def run_with_concurrency_limit(
-    slots: asyncio.Semaphore, work: Callable[[T], Awaitable[None]], items: Iterable[T]
+    slots: asyncio.Semaphore, work: Callable[[ItemT], Awaitable[None]], items: Iterable[ItemT]
 ) -> None:
     """Run `work` for all items, as many at a time as the semaphore admits. Then raise the first `Error`, if any."""
     errors: list[Error] = []
 
-    async def attempt(item: T) -> None:
+    async def attempt(item: ItemT) -> None:
         async with slots:
             try:
                 await work(item)

@@ -31,7 +31,7 @@ _WAIT_FOR_PRIMARY_MOVES_SECONDS: Final = 10.0
 
 The download of one large database must not delay the other databases.
 """
-_HIBERNATION_ATTEMPTS: Final = 10
+_MAX_ATTEMPTS_TO_HIBERNATE_AGAIN: Final = 10
 
 
 class DrainingFollowerReplacer:
@@ -131,7 +131,7 @@ class DrainingFollowerReplacer:
                 failure, self.last_error_message = failure or error, error.summary
             batch = []
             while not batch and (
-                page := await self._databases.catalogue.list_page_using_followers(
+                page := await self._databases.catalogue.list_databases_using_followers(
                     self._followers_to_replace, after, _DATABASES_PER_PAGE
                 )
             ):
@@ -160,7 +160,9 @@ class DrainingFollowerReplacer:
         await self._ask_primary_to_replace_followers(
             primary_name(entry.name), entry.primary_host, entry.members
         )
-        for _ in range(0 if was_awake else _HIBERNATION_ATTEMPTS):  # a database that is in use stays awake
+        for _ in range(
+            0 if was_awake else _MAX_ATTEMPTS_TO_HIBERNATE_AGAIN
+        ):  # a database that is in use stays awake
             current = self._databases.awake_databases.find_by_id(entry.database_id)
             with contextlib.suppress(Error):
                 if current is None or await self._hibernator.hibernate(

@@ -25,7 +25,7 @@ class FollowerClient:
     """Sends requests to followers by name. `catalogue_id` is the id of the catalogue's database."""
 
     def __init__(self, ask: SendRequest, dial: DialActor, catalogue_id: str) -> None:
-        self._send_request, self._dial, self._catalogue_id = ask, dial, catalogue_id
+        self._send_request, self._connect_to_follower, self._catalogue_id = ask, dial, catalogue_id
         self._shared_connections: dict[str, asyncio.Task[Connection]] = {}
 
     async def call_on_shared_connection(self, follower: str, message: m.Join | m.Bootstrap) -> object:
@@ -41,7 +41,7 @@ class FollowerClient:
                 if self._shared_connections.get(follower) is shared_dial:
                     _cancel_dial_or_close_connection(self._shared_connections.pop(follower))
         if follower not in self._shared_connections:
-            self._shared_connections[follower] = asyncio.create_task(self._dial(follower))
+            self._shared_connections[follower] = asyncio.create_task(self._connect_to_follower(follower))
         return await (await asyncio.shield(self._shared_connections[follower])).call(
             message, limits.ACTOR_CALL_TIMEOUT_SECONDS
         )

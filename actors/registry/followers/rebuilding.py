@@ -44,7 +44,7 @@ class SurvivingFollowerLogs(msgspec.Struct, frozen=True):
     follower_with_longest_log: str
 
 
-_PLACEHOLDER_RECOVERY_POINT = RecoveryPoint("", 0, problem="cold storage has not been read yet")
+_UNREAD_RECOVERY_POINT = RecoveryPoint("", 0, problem="cold storage has not been read yet")
 
 
 def _format_recovery_retry_message(error: Error) -> str:
@@ -100,7 +100,7 @@ class DatabaseRebuilder:
 
         async def read_point(entry: DatabaseEntry) -> None:
             async with slots:
-                if self._recovery_points.get(entry.database_id, _PLACEHOLDER_RECOVERY_POINT).problem:
+                if self._recovery_points.get(entry.database_id, _UNREAD_RECOVERY_POINT).problem:
                     try:
                         self._recovery_points[entry.database_id] = await asyncio.to_thread(
                             self._read_recovery_point_tolerating_corruption, entry
@@ -268,9 +268,9 @@ class DatabaseRebuilder:
                 f"{shorten_corrupt_error_summary(entry.last_recovery.problem).removesuffix('.')}",
                 f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
             )
-        await asyncio.to_thread(self._archive_log_start_blocking, entry.database_id, entry.last_recovery)
+        await asyncio.to_thread(self._write_log_start_to_archive, entry.database_id, entry.last_recovery)
 
-    def _archive_log_start_blocking(self, database_id: str, rebuilt: RecoveryPoint) -> None:
+    def _write_log_start_to_archive(self, database_id: str, rebuilt: RecoveryPoint) -> None:
         archive = self._open_archive(database_id)
         RecoveryStagingStore(archive.store, database_id).publish_staged_segments()
         upload_epoch_start_entry(archive, rebuilt, SnapshotUpload(token_hex(8), boottime))

@@ -23,14 +23,14 @@ from raylite.policies.placement.storage_nodes import (
 )
 from raylite.policies.system import FollowerLocation, Node, NodeSuitability
 
-Clock = Callable[[], float]
+MonotonicClockSeconds = Callable[[], float]
 
 
 class _DiskScanRetry(msgspec.Struct, frozen=True):
     """The time at which a node's failed disk scan is retried, and the length of the current backoff."""
 
     due_at: float
-    seconds: float
+    backoff_seconds: float
 
 
 class NodeSurveyor:
@@ -50,7 +50,7 @@ class NodeSurveyor:
         cluster: Cluster,
         sites: Sequence[FollowerLocation],
         virtual: Sequence[str],
-        clock: Clock = boottime,
+        clock: MonotonicClockSeconds = boottime,
     ) -> None:
         self.follower_sites = tuple(sites)
         self.drained_followers: set[str] = set()
@@ -60,7 +60,7 @@ class NodeSurveyor:
         self._scanned_nodes = {site.node for site in sites}
         self._follower_added_at: dict[str, float] = {}
         self._disk_scan_retries: dict[str, _DiskScanRetry] = {}
-        self._was_draining_by_node_at_last_scan: dict[str, bool] | None = None
+        self._node_drain_flags_at_last_scan: dict[str, bool] | None = None
         self._too_few_followers_since: float | None = None
         self._disk_scan_lock = asyncio.Lock()
         self._live_nodes_by_id: dict[str, Node] = {}
@@ -96,7 +96,7 @@ class NodeSurveyor:
 
         A restarted registry begins with the locations that were passed to its first process.
         """
-        return bool(self._simulated_regions) or self._was_draining_by_node_at_last_scan is not None
+        return bool(self._simulated_regions) or self._node_drain_flags_at_last_scan is not None
 
     @property
     def draining_node_ids(self) -> frozenset[str]:
@@ -197,12 +197,12 @@ class NodeSurveyor:
             )
             if (
                 is_overdue
-                or self._was_draining_by_node_at_last_scan != self._is_draining_by_node()
+                or self._node_drain_flags_at_last_scan != self._node_drain_flags()
                 or self._unscanned_nodes(now)
             ):
                 await self._scan_disks_and_start_followers(NO_EXTRA_NODES, spare=is_overdue)
 
-    def _is_draining_by_node(self) -> dict[str, bool]:
+    def _node_drain_flags(self) -> dict[str, bool]:
         """Return whether each live node with a follower is being drained."""
         draining = self.draining_node_ids
         return {
@@ -218,8 +218,8 @@ class NodeSurveyor:
         return [node.id for node in unscanned if not node.draining and node.id not in waiting]
 
     async def _scan_disks_and_start_followers(self, growth: ExtraFollowerNodeRequest, *, spare: bool) -> None:
-        live, before = self._live_nodes_by_id, self._is_draining_by_node()
-        if any(before.values()) and before != self._was_draining_by_node_at_last_scan:
+        live, before = self._live_nodes_by_id, self._node_drain_flags()
+        if any(before.values()) and before != self._node_drain_flags_at_last_scan:
             # A dead node may return with its journal, but a draining one will not.
             spare |= len(await self.available_follower_sites(cached=True)) < limits.FOLLOWERS
         new = self._unscanned_nodes(math.inf if spare or growth.wants_all_useful_nodes else self._clock())
@@ -233,7 +233,7 @@ class NodeSurveyor:
         self.follower_sites, self._disk_problems = found.follower_sites, found.problems
         self._update_nodes_eligible_for_actors()
         # A node that was lost or drained during the survey causes another one.
-        self._was_draining_by_node_at_last_scan = dict.fromkeys(self._is_draining_by_node(), False) | before
+        self._node_drain_flags_at_last_scan = dict.fromkeys(self._node_drain_flags(), False) | before
         if spare:
             self._too_few_followers_since = None
         self._scanned_nodes = {
@@ -251,6 +251,8 @@ class NodeSurveyor:
             is_needed = node in before or (node in live and live[node].storage_label)
             last = self._disk_scan_retries.get(node)
             seconds = (
-                limits.EXTRA_FOLLOWER_START_DELAY_SECONDS if is_needed or last is None else 2 * last.seconds
+                limits.EXTRA_FOLLOWER_START_DELAY_SECONDS
+                if is_needed or last is None
+                else 2 * last.backoff_seconds
             )
             self._disk_scan_retries[node] = _DiskScanRetry(self._clock() + seconds, seconds)

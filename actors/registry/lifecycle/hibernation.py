@@ -18,7 +18,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.errors import Error
 from raylite.policies.hosting import HostReport
-from raylite.policies.placement.hosts import excess_guests
+from raylite.policies.placement.hosts import guest_count_to_evict
 from raylite.policies.quorum import Members
 from raylite.policies.system import database_of_actor, primary_name
 
@@ -127,7 +127,7 @@ class Hibernator:
             {*self.unclosable_guests(host)},
         )
         leaving = sum(awake.host_of(actor) == host for actor in closing)
-        excess = excess_guests(awake.occupied_slots(host) - leaving, report.capacity)
+        excess = guest_count_to_evict(awake.occupied_slot_count(host) - leaving, report.capacity)
         for actor, idle_seconds in report.idle_actors:
             entry = self._databases.find_active(database_of_actor(actor))
             if entry is None or entry.hosts_by_actor.get(actor) != host or actor in closing or actor in kept:

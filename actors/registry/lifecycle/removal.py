@@ -17,10 +17,10 @@ from raylite.actors.registry.catalogue.catalogue import Catalogue, DeletedDataba
 from raylite.policies.catalogue import Fork
 from raylite.policies.errors import Error, NotAllowed, Unavailable
 from raylite.policies.limits import (
-    COLD_CLOCK_SKEW_SECONDS,
     COLD_LONGEST_RETRY_SECONDS,
     COLD_RETENTION_CHECK_SECONDS,
     FOLLOWER_GONE_SECONDS,
+    MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
     RESEND_LOG_DROP_DELAY_SECONDS,
     UNREFERENCED_OBJECT_GRACE_SECONDS,
 )
@@ -93,7 +93,7 @@ class FollowerDataRemover:
         return done >= {one.follower for one in members}.union(present)
 
 
-Clock = Callable[[], int]
+WallClockMicroseconds = Callable[[], int]
 
 
 class ColdStorageRemover:
@@ -121,7 +121,7 @@ class ColdStorageRemover:
         catalogue: Catalogue,
         removal: FollowerDataRemover,
         settings: Settings,
-        clock_us: Clock,
+        clock_us: WallClockMicroseconds,
         open_at: Callable[[str], Store] = open_store,
         is_foreign: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
@@ -152,7 +152,7 @@ class ColdStorageRemover:
             store = await asyncio.to_thread(self._open_cold_store)
             now = await asyncio.to_thread(store.now)
             skew = now - self._clock_us() / 1e6
-            if abs(skew) > COLD_CLOCK_SKEW_SECONDS:
+            if abs(skew) > MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS:
                 problems.append(
                     f"the clock of cold storage differs from the registry's clock by {skew:+.0f} s. "
                     "Deleted databases stay in cold storage until the wrong clock is corrected"
@@ -214,7 +214,7 @@ class ColdStorageRemover:
         """
         try:
             segments = await asyncio.to_thread(Archive(store, database_id).list_segments)
-            deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SKEW_SECONDS
+            deleted_by = now - self._settings.retention_seconds + MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS
             if any(one.modified_at > deleted_by for _, one in segments):
                 return ""  # a clone's original still uploads to it, or the store was copied since
             if await asyncio.to_thread(delete_archive, store, database_id, now):

@@ -25,7 +25,7 @@ from raylite.policies.placement.hosts import effective_placement_mode, max_dedic
 
 _MOVE_RETRY_SECONDS: Final = 15.0
 """Time before a failed move of a database is tried again. Each attempt pauses the database's queries."""
-_LOAD_SAMPLE_SECONDS: Final = 10.0
+_QUERY_RATE_SAMPLE_SECONDS: Final = 10.0
 """Period over which the load of the dedicated databases is measured, while a busy hosted database waits for a dedicated
 slot.
 """
@@ -131,7 +131,7 @@ class PlacementBalancer:
             slots = max_dedicated_databases(
                 self._config, len(await self._node_surveyor.nodes_eligible_for_actors(cached=True))
             )
-            if awake.occupied_slots("") >= slots:
+            if awake.occupied_slot_count("") >= slots:
                 displaced_name = promotion.database_to_demote(
                     await self._measure_dedicated_query_rates(), rate
                 )
@@ -144,7 +144,7 @@ class PlacementBalancer:
                     )
                 ):
                     return
-            if awake.occupied_slots("") < slots:
+            if awake.occupied_slot_count("") < slots:
                 await self._move_database(name, self._database_mover.promote_to_dedicated, for_load=True)
             return
 
@@ -181,7 +181,7 @@ class PlacementBalancer:
         if not entries:
             return {}
         began, before = boottime(), await self._fetch_query_counts(entries)
-        await asyncio.sleep(_LOAD_SAMPLE_SECONDS)
+        await asyncio.sleep(_QUERY_RATE_SAMPLE_SECONDS)
         after, seconds = await self._fetch_query_counts(entries), boottime() - began
         return {
             entry.name: max(

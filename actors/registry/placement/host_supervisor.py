@@ -77,7 +77,7 @@ class HostSupervisor:
 
     Attributes:
         node: The node on which the host runs or should start, or "".
-        capacity: The capacity in the host's last report, or 0.
+        max_hosted_actors: The capacity in the host's last report, or 0.
         busiest_actor_query_rates: The busiest guests in the host's last report, with their queries per second.
         has_stuck_guest: Whether the host's process is about to be replaced, because a guest cannot be stopped.
         has_received_full_guest_list: Whether the host has applied a complete list of assignments from this registry.
@@ -85,11 +85,11 @@ class HostSupervisor:
 
     def __init__(self, name: str, node: str, context: HostSupervisorDependencies) -> None:
         self.name, self.region, self.node, self._dependencies = name, name.split(":")[1], node, context
-        self.capacity, self.has_stuck_guest, self.has_received_full_guest_list = 0, False, False
+        self.max_hosted_actors, self.has_stuck_guest, self.has_received_full_guest_list = 0, False, False
         self.busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
         self._cluster, self._awake_databases = context.cluster, context.databases.awake_databases
         self._is_responding = self._are_guest_assignments_synced = False
-        self._assignment_sync_request_id = 0
+        self._full_guest_list_request_id = 0
         self._assignment_sync_needed = asyncio.Event()
         self._partitioned_since: float | None = None
         self._next_relocation_allowed_at = 0.0
@@ -130,8 +130,8 @@ class HostSupervisor:
         return HostLoad(
             self.name,
             self.node,
-            self._awake_databases.occupied_slots(self.name),
-            self.capacity if is_available else 0,
+            self._awake_databases.occupied_slot_count(self.name),
+            self.max_hosted_actors if is_available else 0,
         )
 
     # Assignments
@@ -169,7 +169,7 @@ class HostSupervisor:
         while True:
             await self._assignment_sync_needed.wait()
             self._assignment_sync_needed.clear()
-            request = self._assignment_sync_request_id
+            request = self._full_guest_list_request_id
             try:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
                 await self._dependencies.databases.catalogue.check_lease()
@@ -231,13 +231,13 @@ class HostSupervisor:
                 await self._relocate_if_partitioned(report)
 
     def _handle_report(self, report: HostReport) -> None:
-        self.capacity, self.busiest_actor_query_rates, self._is_responding = (
+        self.max_hosted_actors, self.busiest_actor_query_rates, self._is_responding = (
             report.capacity,
             report.busy_actors,
             True,
         )
         if report.full_list_request_id:
-            self._assignment_sync_request_id = report.full_list_request_id
+            self._full_guest_list_request_id = report.full_list_request_id
             self._assignment_sync_needed.set()
         self._dependencies.on_host_report(self, report)
         self._dependencies.on_capacity_change()

@@ -94,7 +94,7 @@ class HostPool:
 
     async def remove(self, name: str) -> None:
         """Stop a host that has no guests, and do not start a replacement. Raises an `Error`."""
-        if guests := self._awake_databases.occupied_slots(name):
+        if guests := self._awake_databases.occupied_slot_count(name):
             raise Unreachable(name, f"the host still has {guests:,} guests")
         await self[name].stop()
         del self._supervisors[name]
@@ -138,7 +138,9 @@ class HostPool:
         """Return whether another host of the region has a free slot, or can start."""
         nodes, loads = await self._nodes_in_region(host.region), self._host_loads(host.region)
         can_start = self._choose_node_for_new_host(host.region, nodes) is not None
-        return can_start or any(one.name != host.name and one.guests < (one.capacity or 1) for one in loads)
+        return can_start or any(
+            one.name != host.name and one.guest_count < (one.max_guests or 1) for one in loads
+        )
 
     async def _nodes_in_region(self, region: str) -> list[Node]:
         nodes = (
@@ -166,17 +168,17 @@ class HostPool:
 
     async def _wait_for_slot(self, actor: str, region: str, waited_seconds: float) -> None:
         loads, changed = self._host_loads(region), self._capacity_changed_event
-        if all(one.capacity for one in loads) and waited_seconds >= _FREE_SLOT_WAIT_SECONDS:
+        if all(one.max_guests for one in loads) and waited_seconds >= _FREE_SLOT_WAIT_SECONDS:
             raise Overloaded(
                 f"The hosts of region {region!r} are full, and none of their databases is idle.",
-                sum(one.guests for one in loads),
+                sum(one.guest_count for one in loads),
                 "Try again later, add a node, or raise host_capacity, hosts_per_node or the limit on open files.",
             )
         if waited_seconds >= limits.ACTOR_START_TIMEOUT_SECONDS:
             raise Unreachable(actor, f"no host in region {region!r} is ready to run it")
         for one in loads:
             if (
-                one.capacity
+                one.max_guests
                 and boottime() - self._report_refreshed_at_by_host.get(one.name, 0.0)
                 >= _EVICTION_POLL_SECONDS
             ):

@@ -33,7 +33,7 @@ from raylite.policies.placement.hosts import effective_placement_mode
 from raylite.policies.placement.replication import ReplicationMode, ReplicationSetting
 from raylite.policies.system import database_of_actor, primary_name, replica_name
 
-_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
+_RECONCILE_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
 _MAX_LISTED_PROBLEMS: Final = 10
 
 
@@ -80,7 +80,7 @@ class DatabaseActorReconciler:
         self._route_publisher, self._config, self._spawn = route_publisher, config, spawn
         self._tracked_actors_by_database: dict[str, list[TrackedDatabaseActor]] = {}
         self._needs_reconcile_by_database: dict[str, bool] = {}
-        self._failure_by_database: dict[str, str] = {}
+        self._error_message_by_database: dict[str, str] = {}
         self._reconcile_semaphore = asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS)
         self._start_queue = ActorStartQueue(cluster, self.schedule_reconcile, spawn)
 
@@ -88,7 +88,8 @@ class DatabaseActorReconciler:
     def problems(self) -> tuple[str, ...]:
         """Messages about the databases whose actors could not be made to match the catalogue, with the reasons."""
         found = [
-            f"database {name!r} could not start: {why}" for name, why in self._failure_by_database.items()
+            f"database {name!r} could not start: {why}"
+            for name, why in self._error_message_by_database.items()
         ]
         hidden = len(found) - _MAX_LISTED_PROBLEMS
         return (
@@ -157,11 +158,16 @@ class DatabaseActorReconciler:
                 async with self._reconcile_semaphore, self._databases.lock_name(name):
                     await self.reconcile(name)
             except Error as error:
-                self._failure_by_database[name], self._needs_reconcile_by_database[name] = error.summary, True
-                await asyncio.sleep(_RETRY_BACKOFF.delay_seconds(attempt, machine.current_machine.random()))
+                self._error_message_by_database[name], self._needs_reconcile_by_database[name] = (
+                    error.summary,
+                    True,
+                )
+                await asyncio.sleep(
+                    _RECONCILE_RETRY_BACKOFF.delay_seconds(attempt, machine.current_machine.random())
+                )
                 attempt += 1
         del self._needs_reconcile_by_database[name]
-        self._failure_by_database.pop(name, None)
+        self._error_message_by_database.pop(name, None)
 
     # The caller of each of the following methods holds the database's lock.
 
@@ -256,7 +262,7 @@ class DatabaseActorReconciler:
             return False
         return (
             await self._databases.catalogue.count() <= slots
-            and self._awake_databases.occupied_slots("") < slots
+            and self._awake_databases.occupied_slot_count("") < slots
         )
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:

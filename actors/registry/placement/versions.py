@@ -9,10 +9,10 @@ class MessageVersionCounter:
     """Issues increasing message versions, above those of all earlier registries. Set `epoch` before use."""
 
     def __init__(self) -> None:
-        self.epoch, self._counter = 0, 0
+        self.epoch, self._issued_version_count = 0, 0
 
     def next_version(self) -> int:
         """Return the next version."""
         assert self.epoch, "the catalogue is open"
-        self._counter += 1
-        return self.epoch << ASSIGNMENT_VERSION_COUNTER_BITS | self._counter
+        self._issued_version_count += 1
+        return self.epoch << ASSIGNMENT_VERSION_COUNTER_BITS | self._issued_version_count

@@ -23,7 +23,7 @@ from raylite.policies.errors import Error
 from raylite.policies.restarts import RestartCause
 from raylite.policies.system import FollowerLocation
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 MAX_UNRESPONSIVE_CPU_SECONDS: Final = 5.0
 """CPU time that an actor's event loop may use without responding before the actor counts as hung.
@@ -184,7 +184,7 @@ async def _poll_until_true(check: Callable[[], Awaitable[object]], responded: as
         await asyncio.sleep(_LIVENESS_CHECK_PAUSE_SECONDS)
 
 
-async def _first_successful_result(calls: Iterable[Coroutine[object, object, T]]) -> T | None:
+async def _first_successful_result(calls: Iterable[Coroutine[object, object, ResultT]]) -> ResultT | None:
     """Return the result of the first call that succeeds, or None if all raise an `Error`."""
     tasks = [asyncio.create_task(call) for call in calls]
     try:

@@ -31,7 +31,7 @@ InspectMemberLog = Callable[[Member], Awaitable[object]]
 """Returns the state of a member's log, or raises an `Error`."""
 LockDatabaseEntry = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
 """Locks a database and yields its current entry. See `DatabaseEntryStore.lock_entry`."""
-Bootstrap = Callable[[DatabaseEntry], Awaitable[None]]
+BootstrapDatabaseLog = Callable[[DatabaseEntry], Awaitable[None]]
 """Creates a database's log on its members. Safe to repeat."""
 StartActor = Callable[[str, bool], Awaitable[None]]
 
@@ -57,7 +57,7 @@ class ActorSupervisor:
         inspect: InspectDatabaseLog,
         detector: FailureDetector,
         locked_entry: LockDatabaseEntry,
-        found: Bootstrap,
+        found: BootstrapDatabaseLog,
         config: Config = DEFAULT_CONFIG,
     ) -> None:
         self._cluster, self._get_primary_config, self._lease_seconds = (

@@ -55,7 +55,7 @@ timeout_option = click.option(
     metavar="SECONDS",
     help="The time limit.  [default: the setting max_query_seconds for a file, otherwise query_seconds]",
 )
-create_option = click.option(
+create_if_missing_option = click.option(
     "--create/--no-create",
     "create_it",
     default=True,
@@ -69,7 +69,7 @@ regions_option = click.option(
     help="Simulate these regions on this machine, as a comma-separated list of names.  "
     "[default: enam,weur,apac; if RAY_ADDRESS is set, the nodes' own region labels are used instead]",
 )
-wan_option = click.option(
+simulate_wan_option = click.option(
     "--wan", is_flag=True, help="Add realistic network delays between the simulated regions."
 )
 recovered_retention_option = click.option(
@@ -82,7 +82,7 @@ recovered_retention_option = click.option(
 
 
 @contextmanager
-def joined(data_dir: Path | None) -> Generator[CliSession]:
+def open_cli_session(data_dir: Path | None) -> Generator[CliSession]:
     """Connect to the running system of a data directory, and yield a `CliSession` for the `with` block."""
     from raylite.router.cli.commands.suggestions import suggest_name_on_error
     from raylite.router.cli.session import CliSession

@@ -8,14 +8,14 @@ from typing import Final
 import click
 
 from raylite.policies import limits
-from raylite.policies.config import PLACEMENTS
+from raylite.policies.config import PLACEMENT_MODE_NAMES
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.router.cli.commands.common import (
     UNKNOWN_REGION_HELP,
     data_option,
     database_argument,
-    joined,
     json_option,
+    open_cli_session,
     pattern_argument,
 )
 from raylite.router.cli.commands.help import Command, argument
@@ -57,7 +57,7 @@ DEFAULT_LIST_LIMIT: Final = 100
 @click.option(
     "--placement",
     "mode",
-    type=click.Choice(PLACEMENTS),
+    type=click.Choice(PLACEMENT_MODE_NAMES),
     default="auto",
     show_default=True,
     help="Where the database runs. See `raylite placement`.",
@@ -70,7 +70,7 @@ def create(
     """Create an empty database."""
     from raylite.router.cli.status import reports
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         entry = session.create_database(name, location, replication, mode)
         reports.print_databases([entry], as_json=as_json)
     for region in ReplicationSetting.parse(replication).regions_without_nodes(entry.replica_regions):
@@ -119,7 +119,7 @@ def list_(
 
     is_filtered = bool(pattern or after or awake)
     shown = limit or (None if as_json else DEFAULT_LIST_LIMIT)
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         page = session.database_page(
             pattern, shown and shown + 1, after, awake=awake
         )  # the extra one shows that more follow
@@ -147,7 +147,7 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     """
     from raylite.router.cli.status import reports
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         found = session.database_info(name)
         reports.print_database_info(found, session.starting_replicas(found), as_json=as_json)
 
@@ -168,7 +168,7 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
 @argument(
     "mode",
     "The new placement: auto, dedicated or shared. Omit it to show the current one.",
-    type=click.Choice(PLACEMENTS),
+    type=click.Choice(PLACEMENT_MODE_NAMES),
     required=False,
     metavar="[PLACEMENT]",
 )
@@ -180,7 +180,7 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
     An awake database moves in the background, so the output can still show its previous location. Queries wait briefly
     during the move. The command does not wake a hibernating database.
     """
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         if mode is not None:
             session.set_placement(name, mode)
         found = session.database_info(name)
@@ -205,7 +205,7 @@ def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
     """
     if not yes:
         click.confirm(f"Delete the database {name!r} and all its data?", abort=True, err=True)
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         session.delete_database(name)
         output.print_fields({"deleted": name}, as_json=as_json)
 
@@ -230,5 +230,5 @@ def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> 
     from raylite.router.cli.status import reports
     from raylite.router.client import api
 
-    with joined(data_dir):
+    with open_cli_session(data_dir):
         reports.print_databases([api.undelete_database(name, new_name)], as_json=as_json)

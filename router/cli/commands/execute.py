@@ -8,11 +8,11 @@ import click
 
 from raylite.router.cli.commands.common import (
     TIME_FORMAT_HELP,
-    create_option,
+    create_if_missing_option,
     data_option,
     database_argument,
-    joined,
     json_option,
+    open_cli_session,
     region_option,
     timeout_option,
 )
@@ -80,7 +80,7 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
 )
 @timeout_option
 @region_option
-@create_option
+@create_if_missing_option
 @data_option
 @json_option
 def execute(
@@ -123,7 +123,7 @@ def execute(
     from raylite.router.features.files.transfer.input_files import read_sql
 
     printer = ResultPrinter(None if as_json else mode or "table", headers=not no_header)
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         execution = ExecuteCommand(session, printer, name, region, create_it, timeout)
         if path is not None and constraint is None and moment is None:
             execution.run_file(path)

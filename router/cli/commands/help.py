@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 import click
 
-F = TypeVar("F", bound=Callable[..., Any])
-Definitions = Mapping[str, Mapping[str, str]]
+_CommandFunctionT = TypeVar("_CommandFunctionT", bound=Callable[..., Any])
+DefinitionListsByHeading = Mapping[str, Mapping[str, str]]
 
 
 class Argument(click.Argument):
@@ -23,7 +23,9 @@ class Argument(click.Argument):
         self.description = description
 
 
-def argument(name: str, description: str, **attributes: Any) -> Callable[[F], F]:
+def argument(
+    name: str, description: str, **attributes: Any
+) -> Callable[[_CommandFunctionT], _CommandFunctionT]:
     """Return a decorator like `click.argument` whose argument is described in `--help`."""
     return click.argument(name, cls=Argument, description=description, **attributes)
 
@@ -41,7 +43,7 @@ class Command(click.Command):
         self,
         *args: Any,
         examples: Sequence[str],
-        definitions: Definitions | Callable[[], Definitions] | None = None,
+        definitions: DefinitionListsByHeading | Callable[[], DefinitionListsByHeading] | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)

@@ -13,8 +13,8 @@ from raylite.policies.tokens import Scope, Token
 from raylite.router.cli.commands.common import (
     UNKNOWN_REGION_HELP,
     data_option,
-    joined,
     json_option,
+    open_cli_session,
 )
 from raylite.router.cli.commands.help import Command, Group, argument
 from raylite.router.cli.printing import output
@@ -24,7 +24,7 @@ from raylite.router.client.moments import format_time_us
 if TYPE_CHECKING:
     from raylite.actors.cluster.gateways import GatewayOptions
 
-_PEM_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True)
+_PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True)
 
 
 @click.command(
@@ -56,11 +56,14 @@ _PEM_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True)
 @click.option(
     "--tls-cert",
     "certificate",
-    type=_PEM_FILE,
+    type=_PEM_FILE_PARAM_TYPE,
     help="Serve HTTPS with this PEM certificate. The file must have the same path on every node that runs a gateway.",
 )
 @click.option(
-    "--tls-key", "private_key", type=_PEM_FILE, help="The PEM private key that belongs to --tls-cert."
+    "--tls-key",
+    "private_key",
+    type=_PEM_FILE_PARAM_TYPE,
+    help="The PEM private key that belongs to --tls-cert.",
 )
 @click.option(
     "--rate",
@@ -112,7 +115,7 @@ def serve(
     if bool(certificate) != bool(private_key):
         raise click.UsageError("--tls-cert and --tls-key must be used together.")
     listen = GatewayOptions(host, port, region, certificate or "", private_key or "", insecure, rate)
-    with joined(data_dir):
+    with open_cli_session(data_dir):
         if stop:
             ended = background.run(gateway.stop_gateways(port, every_node=every_node))
             output.print_names("ended", ended, as_json=as_json)
@@ -182,7 +185,7 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
     from raylite.router.execution.background import background
     from raylite.router.gateway import tokens
 
-    with joined(data_dir):
+    with open_cli_session(data_dir):
         made, text = background.run(tokens.create(name, Scope(scope), database, days))
         output.print_fields(
             _token_details(made, {made.database_id: database}) | {"token": text}, as_json=as_json
@@ -197,10 +200,10 @@ def list_(data_dir: Path | None, as_json: bool) -> None:
     from raylite.router.execution.background import background
     from raylite.router.gateway import tokens
 
-    with joined(data_dir):
+    with open_cli_session(data_dir):
         found = background.run(tokens.all_tokens())
         names = background.run(tokens.database_names(found))
-        output.table(
+        output.print_table(
             [_token_details(one, names) for one in found], as_json=as_json, empty="There are no tokens."
         )
 
@@ -218,7 +221,7 @@ def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
     from raylite.router.execution.background import background
     from raylite.router.gateway import tokens
 
-    with joined(data_dir):
+    with open_cli_session(data_dir):
         background.run(tokens.revoke(name))
         output.print_fields({"revoked": name}, as_json=as_json)
 

@@ -10,13 +10,13 @@ import click
 from click.core import ParameterSource
 
 from raylite.policies import limits
-from raylite.policies.config import PLACEMENTS, Config
+from raylite.policies.config import PLACEMENT_MODE_NAMES, Config
 from raylite.router.cli.commands.common import (
     data_option,
-    joined,
     json_option,
+    open_cli_session,
     regions_option,
-    wan_option,
+    simulate_wan_option,
 )
 from raylite.router.cli.commands.help import Command
 from raylite.router.cli.commands.http import start_gateways
@@ -38,7 +38,7 @@ from raylite.router.cli.printing.wording import count_with_noun
     ],
 )
 @regions_option
-@wan_option
+@simulate_wan_option
 @click.option(
     "--cold",
     default="",
@@ -64,7 +64,7 @@ from raylite.router.cli.printing.wording import count_with_noun
 @click.option(
     "--placement",
     "mode",
-    type=click.Choice(PLACEMENTS),
+    type=click.Choice(PLACEMENT_MODE_NAMES),
     help="Where databases run: `dedicated` in their own actors, `shared` in hosts, or `auto` in either. "
     "See `raylite placement`.  [default: the previous setting, or auto]",
 )
@@ -120,7 +120,7 @@ def up(
         data_dir, regions, cold, None if is_default else hibernate, retention, wan=wan, overrides=overrides
     )
     if port is not None:
-        with joined(data_dir):
+        with open_cli_session(data_dir):
             found["http"] = start_gateways(GatewayOptions("127.0.0.1", port, ""))[0]
     if not as_json and not found["started"]:
         found["started"] = "no (raylite is already running and keeps its settings)"
@@ -171,7 +171,7 @@ def down(data_dir: Path | None, as_json: bool) -> None:
     metavar="REGIONS",
     help="Simulate these regions on this machine, as a comma-separated list of names.",
 )
-@wan_option
+@simulate_wan_option
 @click.option(
     "--seconds",
     default=6.0,

@@ -10,13 +10,13 @@ import click
 from raylite.policies import limits
 from raylite.router.cli.commands.common import (
     data_option,
-    joined,
     json_option,
+    open_cli_session,
 )
 from raylite.router.cli.commands.help import Group, argument
 from raylite.router.cli.printing import output
 
-target_argument = argument(
+name_or_pattern_argument = argument(
     "name",
     "The name of a database, or a pattern with *, ? or [...] that selects several. Quote a pattern in the shell.",
 )
@@ -77,7 +77,7 @@ def create(name: str, message: str, folder: Path, as_json: bool) -> None:
     name="list",
     examples=["raylite migrations list shop --folder db/migrations", "raylite migrations list 'tenant-*'"],
 )
-@target_argument
+@name_or_pattern_argument
 @folder_option
 @parallel_option
 @data_option
@@ -90,7 +90,7 @@ def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
     from raylite.router.admin.matching import is_glob_pattern
     from raylite.router.cli.migrations import report
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         if is_glob_pattern(name):
             report.run_rollout_and_report(name, folder, parallel, apply=False, as_json=as_json)
             return
@@ -101,7 +101,7 @@ def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
 @migrations.command(
     examples=["raylite migrations apply shop", "raylite migrations apply 'tenant-*' --parallel 32"]
 )
-@target_argument
+@name_or_pattern_argument
 @folder_option
 @parallel_option
 @data_option
@@ -123,7 +123,7 @@ def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
     from raylite.router.admin.matching import is_glob_pattern
     from raylite.router.cli.migrations import report
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         if is_glob_pattern(name):
             report.run_rollout_and_report(name, folder, parallel, apply=True, as_json=as_json)
         else:

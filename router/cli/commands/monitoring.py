@@ -10,8 +10,8 @@ import click
 from raylite.router.cli.commands.common import (
     data_option,
     database_argument,
-    joined,
     json_option,
+    open_cli_session,
     pattern_argument,
 )
 from raylite.router.cli.commands.help import Command, argument
@@ -41,20 +41,20 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
     from raylite.router.cli.status import reports
     from raylite.router.client.database import running_actors
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         if name:
             info = session.database_info(name)
             reports.print_database_info(info, session.starting_replicas(info), as_json=as_json)
             is_well = sum(not one.problems for one in info.actors) == len(running_actors(info))
         else:
-            found = session.system()
+            found = session.system_status()
             reports.print_system_status(found, as_json=as_json)
             is_well = found.is_healthy
     if not is_well:
         raise SystemExit(1)
 
 
-def _load_columns() -> dict[str, dict[str, str]]:
+def _top_column_help() -> dict[str, dict[str, str]]:
     from raylite.router.cli.status.top import LOAD_COLUMN_HELP
 
     return {"Columns": LOAD_COLUMN_HELP}
@@ -62,7 +62,7 @@ def _load_columns() -> dict[str, dict[str, str]]:
 
 @click.command(
     cls=Command,
-    definitions=_load_columns,
+    definitions=_top_column_help,
     examples=["raylite top", "raylite top 'tenant-*'", "raylite top --every 10 > load.txt"],
 )
 @pattern_argument
@@ -86,7 +86,7 @@ def top(pattern: str, every: float, data_dir: Path | None) -> None:
     """
     from raylite.router.cli.status.top import run_live_view
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         run_live_view(partial(session.status_with_load_sample, pattern), every, pattern)
 
 
@@ -123,7 +123,7 @@ def ui(host: str, port: int, data_dir: Path | None) -> None:
             f"The web page needs a package that is not installed ({error.name}). "
             "In a clone of the raylite repository, run: pip install '.[ui]'"
         ) from None
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         serve_pages(
             session,
             host,
@@ -142,7 +142,7 @@ def queries(data_dir: Path | None, as_json: bool) -> None:
     """
     from raylite.router.cli.status import reports
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         reports.print_running_queries(session.running_queries(), as_json=as_json)
 
 
@@ -163,7 +163,7 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
         raise click.UsageError(
             f"{query!r} is not a valid query id. Run `raylite queries` to see the ids."
         ) from None
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         reports.print_running_queries([session.cancel_query(number)], as_json=as_json)
 
 
@@ -211,5 +211,5 @@ def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json
     from raylite.router.cli.status import reports
     from raylite.router.cli.status.insights import fetch_query_insights as found_insights
 
-    with joined(data_dir):
+    with open_cli_session(data_dir):
         reports.print_query_insights(found_insights(name, sort_by, count), as_json=as_json)

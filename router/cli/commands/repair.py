@@ -9,11 +9,11 @@ import click
 from raylite.policies import limits
 from raylite.router.cli.commands.common import (
     data_option,
-    joined,
     json_option,
+    open_cli_session,
     recovered_retention_option,
     regions_option,
-    wan_option,
+    simulate_wan_option,
 )
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.printing import output
@@ -38,7 +38,7 @@ from raylite.router.cli.printing import output
 )
 @recovered_retention_option
 @regions_option
-@wan_option
+@simulate_wan_option
 @click.option(
     "--discard-followers",
     "discarded",
@@ -96,7 +96,7 @@ def recover(
         raise click.UsageError(
             "--cold, --retention, --regions, --wan and --discard-followers cannot be used with the NAME of a database."
         )
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         reports.print_rebuilt_database(
             session.recover_database(name, gone.split(",") if gone else ()), as_json=as_json
         )
@@ -134,15 +134,17 @@ def resolve(names: tuple[str, ...], take_cold_storage: bool, data_dir: Path | No
     from raylite.router.execution.background import background
 
     rows: list[dict[str, object]] = []
-    with joined(data_dir):
+    with open_cli_session(data_dir):
         try:
             for name in names:
-                work = resolution.resolve(ray_calls.call, name, take_cold_storage=take_cold_storage)
+                work = resolution.resolve_log_conflicts(
+                    ray_calls.call, name, take_cold_storage=take_cold_storage
+                )
                 done = background.run(work, seconds=None) or ["no conflict found"]
                 rows += [{"database": name, "result": one} for one in done]
         finally:
             if rows:
-                output.table(rows, as_json=as_json)
+                output.print_table(rows, as_json=as_json)
 
 
 @click.command(
@@ -170,7 +172,7 @@ def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: 
     """
     from raylite.router.cli.status import reports
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         reports.print_replaced_followers(session.replace_follower(follower, other), as_json=as_json)
 
 
@@ -189,7 +191,7 @@ def rebalance(data_dir: Path | None, as_json: bool) -> None:
     """
     from raylite.router.cli.status import reports
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         reports.print_replaced_followers(session.rebalance_followers(), as_json=as_json)
 
 
@@ -228,7 +230,7 @@ def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json:
     from raylite.router.admin.draining import drain_node, undrain_node
     from raylite.router.cli.printing.progress import step_spinner
 
-    with joined(data_dir):
+    with open_cli_session(data_dir):
         if undo:
             undrain_node(node)
             output.print_fields({"node": node, "state": "available"}, as_json=as_json)

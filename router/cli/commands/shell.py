@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from raylite.router.cli.commands.common import data_option, database_argument, joined
+from raylite.router.cli.commands.common import data_option, database_argument, open_cli_session
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.printing.rendering import OUTPUT_MODES
 
@@ -48,6 +48,6 @@ def shell(name: str, commands: tuple[str, ...], mode: str, create_it: bool, data
     from raylite.router.cli.printing.progress import console
     from raylite.router.cli.shell.main import run
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         status = run(session.connect(name, create=create_it), console.file, commands, mode)
     sys.exit(status)

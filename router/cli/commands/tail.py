@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from raylite.router.cli.commands.common import data_option, database_argument, joined, region_option
+from raylite.router.cli.commands.common import data_option, database_argument, open_cli_session, region_option
 from raylite.router.cli.commands.help import Command
 
 
@@ -68,7 +68,7 @@ def tail(
 
     from raylite.router.cli.tail import print_changes
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         database = session.connect(name, create=False, region=region)
         if enable:
             database.enable_changes(*tables)

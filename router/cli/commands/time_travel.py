@@ -12,11 +12,11 @@ from raylite.router.cli.commands.common import (
     TIME_FORMAT_HELP,
     data_option,
     database_argument,
-    joined,
     json_option,
+    open_cli_session,
     recovered_retention_option,
     regions_option,
-    wan_option,
+    simulate_wan_option,
 )
 from raylite.router.cli.commands.help import Command, Group, argument
 from raylite.router.cli.exit_status import EXIT_FAILED
@@ -70,7 +70,7 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
     state at --timestamp. It also shows the oldest state that can still be restored.
     """
     output.print_parsed_time(timestamp)
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         output.print_fields(session.time_travel_info(name, timestamp), as_json=as_json)
 
 
@@ -99,7 +99,7 @@ def time_travel_restore(
     moment = _timestamp_or_bookmark(timestamp, bookmark)
     if moment is None:
         raise click.UsageError("Give --timestamp or --bookmark to choose the state to restore.")
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         found = session.restore(name, moment)
         output.print_fields({"bookmark": found.bookmark, "undo": found.undo}, as_json=as_json)
 
@@ -130,7 +130,7 @@ def fork(
     from raylite.router.client.database import running_actors
 
     moment = _timestamp_or_bookmark(timestamp, bookmark)
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         found = session.fork(name, new, moment)
         # The primary has answered a query, but the replicas of a new database may still be starting.
         reports.print_database_info(found, running_actors(found)[1:], as_json=as_json)
@@ -149,7 +149,7 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     The exit status is 1 if the live database differs from the copy rebuilt from cold storage, or if either of the two
     is corrupt.
     """
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         found = session.verify_database(name)
         output.print_fields(msgspec.structs.asdict(found), as_json=as_json)
     sys.exit(EXIT_FAILED if found.problems else 0)
@@ -176,14 +176,14 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
     """
     from raylite.router.cli.lifecycle.backup import back_up
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         if not Path(place).exists() and session.database_exists(place):
             raise click.UsageError(
                 f"{place!r} is a database, but LOCATION is where to store the backup of all databases. "
                 f"Use `raylite export {place}` for one database, or ./{place} for a folder of that name."
             )
         found = back_up(place, data_dir)
-        output.table([msgspec.structs.asdict(one) for one in found], as_json=as_json)
+        output.print_table([msgspec.structs.asdict(one) for one in found], as_json=as_json)
     if any(one.problem for one in found):
         raise SystemExit(EXIT_FAILED)
 
@@ -200,7 +200,7 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
 )
 @recovered_retention_option
 @regions_option
-@wan_option
+@simulate_wan_option
 @data_option
 @json_option
 def restore(

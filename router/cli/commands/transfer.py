@@ -12,11 +12,11 @@ import msgspec
 
 from raylite.policies.features.transfer import TransferFormat
 from raylite.router.cli.commands.common import (
-    create_option,
+    create_if_missing_option,
     data_option,
     database_argument,
-    joined,
     json_option,
+    open_cli_session,
     region_option,
     timeout_option,
 )
@@ -112,7 +112,7 @@ def export(
     from raylite.router.cli.printing.progress import transfer_progress
     from raylite.router.features.files.transfer.pipes import file_descriptor_for_path
 
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         database = session.connect(name, create=False, region=region)
         with transfer_progress(f"Exporting {name}") as progress:
             found = database.export(
@@ -215,7 +215,7 @@ def _parse_column_types(
 )
 @click.option("--sheet", metavar="NAME", help="The sheet to read from an Excel workbook that has several.")
 @timeout_option
-@create_option
+@create_if_missing_option
 @data_option
 @json_option
 def import_(
@@ -254,7 +254,7 @@ def import_(
             "--format, --type, --encoding, --delimiter, --decimal, --no-header, --skip-lines, --quotes, --key and "
             "--sheet require --table."
         )
-    with joined(data_dir) as session:
+    with open_cli_session(data_dir) as session:
         database = session.connect(name, create=create_it)
         if table is None:
             with transfer_progress(f"Importing into {name}") as progress:

@@ -26,7 +26,7 @@ from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, NotAllowed
-from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, checked_retention
+from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, retention_days_to_seconds
 from raylite.router.cli.lifecycle import cluster
 from raylite.router.cli.printing.progress import transfer_progress
 from raylite.router.client import api
@@ -142,11 +142,11 @@ def restore(
     place: str, data_dir: Path | None, regions: str, cold: str, *, wan: bool, retention: float = 0.0
 ) -> cluster.RecoveredSystem:
     """Copy the backup at `place` into the cold storage of an empty data directory, and start a system from it."""
-    checked_retention(retention)  # validate before the long copy
+    retention_days_to_seconds(retention)  # validate before the long copy
     path = data_directory(data_dir)
     for store in (cold, place):
         data_format.check_stored_formats(path, store)
-    if cluster.running(path) is not None:
+    if cluster.find_running_cluster(path) is not None:
         raise NotAllowed(
             f"Restoring into the data directory of a running system ({path})",
             "Use --data to give an empty directory.",

@@ -23,7 +23,7 @@ import msgspec
 
 from raylite.actors.cluster import cold_check, final_upload, nodes, processes, ray_node, ray_private, system
 from raylite.actors.cluster.final_upload import UploadOutcome, UploadReport
-from raylite.actors.cluster.system import OBJECT_STORE_BYTES, RAY_NODE_ENVIRONMENT_VARIABLES, ClusterFile
+from raylite.actors.cluster.system import RAY_NODE_ENVIRONMENT_VARIABLES, RAY_OBJECT_STORE_BYTES, ClusterFile
 from raylite.actors.platform.machine import socket_temp_directory
 from raylite.actors.platform.paths import data_directory
 from raylite.actors.startup import cold_location, data_format
@@ -33,14 +33,14 @@ from raylite.policies.config import check_running_config, checked_config
 from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.rebuilt import RebuiltDatabase, RecoveryReport
 from raylite.policies.regions import DEFAULT_REGIONS, Regions, parse_regions
-from raylite.policies.system import Settings, checked_hibernate_seconds, checked_retention
+from raylite.policies.system import Settings, checked_hibernate_seconds, retention_days_to_seconds
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.progress import step_spinner
 from raylite.router.client.moments import format_time_us
 
-T = TypeVar("T")
-SystemStartFunction = Callable[[DataDirectory, tuple[str, ...], Regions], T]
+ResultT = TypeVar("ResultT")
+SystemStartFunction = Callable[[DataDirectory, tuple[str, ...], Regions], ResultT]
 """A function that starts a system in the joined Ray cluster, given its data directory and virtual regions."""
 
 
@@ -123,11 +123,11 @@ def up(
 ) -> dict[str, object]:
     """Start a cluster for a data directory unless one is running. With RAY_ADDRESS, only add raylite's actors to it."""
     seconds = checked_hibernate_seconds(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
-    kept = checked_retention(retention)
+    kept = retention_days_to_seconds(retention)
     options = _StartOptions(regions, cold, hibernate, kept, wan, overrides)
     path = data_directory(data_dir)
     data_format.check_stored_formats(path, cold_location.absolute_cold_storage_address(cold))
-    recorded = running(path)
+    recorded = find_running_cluster(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
         _report_cold_storage_problems(_check_running_cluster(recorded, options), cold)
         return _cluster_details(path, recorded, started=False)
@@ -211,7 +211,7 @@ def recover(
 
     Return the point up to which each database was recovered, even if the recovered system is already running.
     """
-    path, kept = data_directory(data_dir), checked_retention(retention)
+    path, kept = data_directory(data_dir), retention_days_to_seconds(retention)
 
     def start(
         directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions
@@ -228,7 +228,7 @@ def recover(
         return system.fetch_recovery_report(settings)
 
     data_format.check_stored_formats(path, cold_location.absolute_cold_storage_address(cold))
-    recorded = running(path)
+    recorded = find_running_cluster(path)
     if recorded is None:
         address, (found, unnamed) = _start_cluster(path, regions, "Recovering from cold storage", start)
     else:
@@ -293,14 +293,16 @@ def _upload_before_stop(recorded: ClusterFile | None) -> UploadReport:
     return UploadReport(UploadOutcome.SYSTEM_NOT_RUNNING)
 
 
-def running(path: Path) -> system.ClusterFile | None:
+def find_running_cluster(path: Path) -> system.ClusterFile | None:
     """Return the running Ray cluster that the data directory records, or None. Create the directory if necessary."""
     DataDirectory(path).ensure_exists()
     recorded = system.read_cluster_file(path)
     return recorded if recorded is not None and recorded.is_joinable else None
 
 
-def _start_cluster(path: Path, regions: str, what: str, start: SystemStartFunction[T]) -> tuple[str, T]:
+def _start_cluster(
+    path: Path, regions: str, what: str, start: SystemStartFunction[ResultT]
+) -> tuple[str, ResultT]:
     """Start a head node, or join the cluster at RAY_ADDRESS, and start raylite's actors in it.
 
     Return the cluster's address and the result of `start`. A head node that this function started is stopped after an
@@ -322,7 +324,7 @@ def _start_cluster(path: Path, regions: str, what: str, start: SystemStartFuncti
             system.write_cluster_file(path, msgspec.structs.replace(found, starting=True))
             return found
 
-        def work(directory: DataDirectory) -> T:
+        def work(directory: DataDirectory) -> ResultT:
             step("starting the followers, the registry and the routing actor")
             if existing is None:
                 return start(directory, names, region_locations)
@@ -362,8 +364,8 @@ def _stop_head_and_remove_cluster_file(path: Path, cluster: ClusterFile) -> list
 
 
 def _run_in_cluster(
-    path: Path, enter: Callable[[], ClusterFile], work: Callable[[DataDirectory], T]
-) -> tuple[str, T]:
+    path: Path, enter: Callable[[], ClusterFile], work: Callable[[DataDirectory], ResultT]
+) -> tuple[str, ResultT]:
     """Run the function `work` while connected to a Ray cluster, with the data directory locked.
 
     The cluster is the one that `enter` returns, and its address is recorded.
@@ -410,7 +412,7 @@ def start_head(data_dir: Path) -> ClusterFile:
         # With fixed ports, the raylet does not wait for its agents. See `ray_node._with_dashboard_agent_port`.
         f"--dashboard-agent-grpc-port={ports[4]}", f"--metrics-export-port={ports[5]}",
         f"--runtime-env-agent-port={ports[6]}",
-        f"--temp-dir={temp_dir}", f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats",
+        f"--temp-dir={temp_dir}", f"--object-store-memory={RAY_OBJECT_STORE_BYTES}", "--disable-usage-stats",
     ]  # fmt: skip
     environment = (
         RAY_NODE_ENVIRONMENT_VARIABLES | os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
@@ -422,7 +424,7 @@ def start_head(data_dir: Path) -> ClusterFile:
         )
     address, dashboard = (
         ray_node.with_loopback_alias(f"{host}:{ports[0]}"),
-        f"http://{ray_node.LOOPBACK}:{ports[1]}",
+        f"http://{ray_node.LOOPBACK_IP}:{ports[1]}",
     )
     cluster = ClusterFile(
         address, token, (process.pid,), temp_dir, dashboard=dashboard, python_prefix=sys.prefix
@@ -468,7 +470,7 @@ def remove_unused_temp_dir(temp_dir: str, seconds: float = 0.0) -> None:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def free_ports(count: int, host: str = ray_node.LOOPBACK) -> list[int]:
+def free_ports(count: int, host: str = ray_node.LOOPBACK_IP) -> list[int]:
     """Return `count` distinct ports that are free on both `host` and loopback.
 
     Ray binds some of the ports only seconds later. They are therefore not ephemeral ports, which the kernel could
@@ -485,7 +487,7 @@ def free_ports(count: int, host: str = ray_node.LOOPBACK) -> list[int]:
 
 def _is_port_free(host: str, port: int) -> bool:
     try:
-        for address in {host, ray_node.LOOPBACK}:
+        for address in {host, ray_node.LOOPBACK_IP}:
             with socket.socket() as probe:
                 probe.bind((address, port))
     except OSError:

@@ -87,7 +87,7 @@ def print_names(what: str, found: Sequence[str], *, as_json: bool) -> None:
         console.print(f"  {escape(one)}")
 
 
-def table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "") -> None:
+def print_table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "") -> None:
     """Print rows with the same keys as a table or as JSON. A table without rows is replaced by the text `empty`."""
     if as_json:
         print_json(rows)

@@ -26,9 +26,9 @@ Row = Sequence[Value]
 WIDTH_SAMPLE_ROWS: Final = 1000
 WIDTH_SAMPLE_CHARACTERS: Final = 1 << 22
 """The limit on the characters that are read to measure a table's column widths. `WIDTH_SAMPLE_ROWS` limits the rows."""
-_MAX_PADDED_WIDTH: Final = 80
+_MAX_PADDED_COLUMN_WIDTH: Final = 80
 """The maximum column width in a pipe. Longer values overflow, so that one huge value does not pad every row."""
-_MIN_WRAPPED_WIDTH: Final = 12
+_MIN_WRAPPED_COLUMN_WIDTH: Final = 12
 """The minimum width of a wrapped column. If the terminal is too narrow for it, each field gets its own line."""
 _COLUMN_SEPARATOR: Final = " | "
 _NULL_TEXT: Final = "NULL"
@@ -119,7 +119,7 @@ def _render_table(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     measured = [names, *texts] if layout.shows_headers or not texts else texts
     widths = [max(1, *map(_display_width, column)) for column in zip(*measured, strict=True)]
     if layout.terminal_width is None:
-        widths = [min(width, _MAX_PADDED_WIDTH) for width in widths]
+        widths = [min(width, _MAX_PADDED_COLUMN_WIDTH) for width in widths]
     elif fitted := _fit_column_widths(widths, layout.terminal_width):
         widths = fitted
     elif sample:
@@ -152,7 +152,7 @@ def _is_numeric_column(values: Iterable[Value]) -> bool:
 def _fit_column_widths(widths: list[int], terminal: int) -> list[int] | None:
     """Narrow the widest columns until the table fits. Return None if they would become too narrow."""
     available = terminal - len(_COLUMN_SEPARATOR) * (len(widths) - 1)
-    for limit in range(max(available, _MIN_WRAPPED_WIDTH), _MIN_WRAPPED_WIDTH - 1, -1):
+    for limit in range(max(available, _MIN_WRAPPED_COLUMN_WIDTH), _MIN_WRAPPED_COLUMN_WIDTH - 1, -1):
         narrowed = [min(width, limit) for width in widths]
         if sum(narrowed) <= available:
             return narrowed
@@ -200,7 +200,7 @@ def _display_width(text: str) -> int:
 
 def _render_line_mode(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     names = [escape(name) for name in layout.columns]
-    widest = min(max(map(_display_width, names)), _MAX_PADDED_WIDTH)
+    widest = min(max(map(_display_width, names)), _MAX_PADDED_COLUMN_WIDTH)
     labels = [" " * (widest - _display_width(name)) + name for name in names]
     for index, row in enumerate(rows):
         if index:

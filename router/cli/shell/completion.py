@@ -20,8 +20,8 @@ from raylite.router.cli.shell.dot_commands import COMMANDS, ArgumentKind, find_c
 from raylite.router.client.sync import Database
 
 NAME_LOOKUP_TIMEOUT_SECONDS: Final = 5.0
-MAX_LOOKUP_NAMES: Final = 10_000
-MAX_LOOKUP_TABLES: Final = 16
+MAX_COMPLETION_NAMES: Final = 10_000
+MAX_TABLES_FOR_COLUMN_COMPLETION: Final = 16
 """The maximum number of a statement's tables whose columns are offered as completions."""
 
 _KEYWORDS_BEFORE_TABLE: Final = frozenset({"FROM", "JOIN", "INTO", "UPDATE", "TABLE", "VIEW", "REFERENCES"})
@@ -97,7 +97,7 @@ class ShellCompleter(Completer):
             if table := used.get(_unquote_name("".join(before[-2:-1])).lower()):
                 yield from _complete_names(self._fetch_completion_names(_COLUMNS_SQL, table), word, "column")
         else:
-            named = list(dict.fromkeys(used.values()))[:MAX_LOOKUP_TABLES]
+            named = list(dict.fromkeys(used.values()))[:MAX_TABLES_FOR_COLUMN_COMPLETION]
             columns = [name for table in named for name in self._fetch_completion_names(_COLUMNS_SQL, table)]
             yield from _complete_names(
                 dict.fromkeys(columns) if named else self._fetch_completion_names(_ALL_COLUMNS_SQL),
@@ -116,7 +116,7 @@ class ShellCompleter(Completer):
         try:
             statement = (
                 self._get_database()
-                .prepare(InternalSqlText(f"{sql} LIMIT {MAX_LOOKUP_NAMES}"))
+                .prepare(InternalSqlText(f"{sql} LIMIT {MAX_COMPLETION_NAMES}"))
                 .bind(*parameters)
             )
             return [str(name) for (name,) in statement.raw(timeout=NAME_LOOKUP_TIMEOUT_SECONDS)]

@@ -53,7 +53,7 @@ class ShellConnection:
     def __init__(self, database: Database) -> None:
         self.database = database
         session = database.with_session(ALWAYS_PRIMARY)
-        self._session_query_sender = cast("SessionAsker", session._asker)
+        self._session_query_executor = cast("SessionAsker", session._asker)
         self._connection = Connection(session, isolation_level=None)
         self.transaction_lost_error: TransactionLost | None = None
         self._transaction_started_at: float | None = None
@@ -74,7 +74,7 @@ class ShellConnection:
     @property
     def seconds_until_rollback(self) -> float:
         """The time until the primary rolls the open transaction back, if no further statement runs."""
-        config = self._session_query_sender.config
+        config = self._session_query_executor.config
         idle_until = self._idle_since + config.transaction_idle_seconds
         return (
             min(idle_until, (self._transaction_started_at or 0.0) + config.transaction_seconds) - boottime()
@@ -87,7 +87,9 @@ class ShellConnection:
 
     @timeout.setter
     def timeout(self, seconds: float) -> None:
-        self._connection.timeout = min(max(seconds, 1.0), self._session_query_sender.config.max_query_seconds)
+        self._connection.timeout = min(
+            max(seconds, 1.0), self._session_query_executor.config.max_query_seconds
+        )
 
     @contextmanager
     def execute(self, sql: str, parameters: Sequence[Value] = ()) -> Generator[Cursor]:
@@ -126,7 +128,7 @@ class ShellConnection:
         finally:
             self._update_transaction_state()
 
-    def rows(self, sql: str, *parameters: Value) -> list[tuple[Value, ...]]:
+    def fetch_rows(self, sql: str, *parameters: Value) -> list[tuple[Value, ...]]:
         """Run a query that the shell itself needs, such as the one for `.tables`, and return all its rows."""
         with self.execute(InternalSqlText(sql), parameters) as cursor:
             return cursor.fetchall()
@@ -137,7 +139,7 @@ class ShellConnection:
 
         `await_cancellation` reports this `outcome` later.
         """
-        self._session_query_sender.cancelled_query_reply = None
+        self._session_query_executor.cancelled_query_reply = None
         try:
             yield
         except KeyboardInterrupt:
@@ -148,7 +150,7 @@ class ShellConnection:
         """After an error, run a trivial query to detect whether the open transaction was rolled back."""
         if self._transaction_started_at is not None and self.transaction_lost_error is None:
             with suppress(Error):
-                self.rows("SELECT 1")
+                self.fetch_rows("SELECT 1")
 
     def await_cancellation(self) -> InterruptOutcome:
         """After Ctrl-C, wait until the server has stopped the statement. A second Ctrl-C ends the wait."""
@@ -158,13 +160,15 @@ class ShellConnection:
         )
         try:
             with suppress(Error):
-                self.rows("SELECT 1")  # a session's next query waits for the outcome of the previous one
+                self.fetch_rows(
+                    "SELECT 1"
+                )  # a session's next query waits for the outcome of the previous one
         except KeyboardInterrupt:
             return outcome
         return self._outcome_of_interrupted_write() if outcome is InterruptOutcome.UNKNOWN else outcome
 
     def _outcome_of_interrupted_write(self) -> InterruptOutcome:
-        reply = self._session_query_sender.cancelled_query_reply
+        reply = self._session_query_executor.cancelled_query_reply
         if reply is None or not reply.done() or reply.cancelled():
             return InterruptOutcome.UNKNOWN
         failure = reply.exception()

@@ -33,7 +33,7 @@ from raylite.router.client import api
 from raylite.router.client.sync import Database
 from raylite.router.features.files.transfer.input_files import read_utf8
 
-F = TypeVar("F", bound=Callable[..., None])
+CommandFunctionT = TypeVar("CommandFunctionT", bound=Callable[..., None])
 
 _LINE_WIDTH: Final = 80
 _ON_WORDS: Final = ("on", "yes", "true", "1")
@@ -124,8 +124,10 @@ def run(shell: ShellState, line: str) -> None:
     command.function(shell, *arguments)
 
 
-def _register_command(usage: str, *operands: ArgumentKind | Sequence[str]) -> Callable[[F], F]:
-    def register(function: F) -> F:
+def _register_command(
+    usage: str, *operands: ArgumentKind | Sequence[str]
+) -> Callable[[CommandFunctionT], CommandFunctionT]:
+    def register(function: CommandFunctionT) -> CommandFunctionT:
         name = usage.split(maxsplit=1)[0]
         COMMANDS[name] = DotCommand(name, usage, function, operands)
         return function
@@ -150,7 +152,9 @@ def _list_tables(shell: ShellState, pattern: str = "%") -> None:
         "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND "
         f"{_USER_OBJECT_CONDITION_SQL} AND name LIKE ?"
     )
-    _print_names(shell, [str(name) for (name,) in shell.connection.rows(f"{sql} ORDER BY name", pattern)])
+    _print_names(
+        shell, [str(name) for (name,) in shell.connection.fetch_rows(f"{sql} ORDER BY name", pattern)]
+    )
 
 
 @_register_command(".schema [PATTERN]", ArgumentKind.TABLE)
@@ -163,7 +167,7 @@ def _show_schema(shell: ShellState, pattern: str = "%") -> None:
         f"SELECT sql FROM sqlite_schema WHERE {_USER_OBJECT_CONDITION_SQL} AND "
         "(tbl_name LIKE ?1 OR name LIKE ?1) ORDER BY rowid"
     )
-    for text in [str(row[0]) for row in shell.connection.rows(sql, pattern)]:
+    for text in [str(row[0]) for row in shell.connection.fetch_rows(sql, pattern)]:
         # The stored text of a view can end in a comment, which would hide the semicolon.
         ended = (f"{text}{end}" for end in (";", "\n;", "*/;"))
         shell.output.print_text(f"{next((one for one in ended if statement_end(one)), text)}\n")
@@ -179,7 +183,7 @@ def _list_indexes(shell: ShellState, pattern: str = "%") -> None:
         "SELECT name FROM sqlite_schema WHERE type = 'index' AND "
         f"{EXCLUDE_VECTOR_OBJECTS_SQL} AND tbl_name LIKE ? ORDER BY name"
     )
-    _print_names(shell, [str(name) for (name,) in shell.connection.rows(sql, pattern)])
+    _print_names(shell, [str(name) for (name,) in shell.connection.fetch_rows(sql, pattern)])
 
 
 @_register_command(".databases")

@@ -26,7 +26,7 @@ _MAX_INDEX_COLUMNS: Final = 3
 """The most columns in a suggested index. More columns help little, and slow down every write."""
 
 
-class _IndexProbeModule:
+class _CandidateIndexRecorder:
     """A virtual table module that records the columns by which the query planner wants to search or sort."""
 
     def __init__(self) -> None:
@@ -37,16 +37,16 @@ class _IndexProbeModule:
         self, _connection: object, _module: str, _database: str, name: str, *columns: str
     ) -> tuple[str, Any]:
         """Create a virtual table that stands in for a real table during query planning. SQLite calls this method."""
-        return f"CREATE TABLE x({', '.join(columns)})", _IndexProbeVirtualTable(
+        return f"CREATE TABLE x({', '.join(columns)})", _RecordingVirtualTable(
             self, name, [one[1:-1] for one in columns]
         )
 
     Connect = Create
 
 
-class _IndexProbeVirtualTable:
-    def __init__(self, module: _IndexProbeModule, name: str, columns: list[str]) -> None:
-        self._probe_module, self._name, self._columns = module, name, columns
+class _RecordingVirtualTable:
+    def __init__(self, module: _CandidateIndexRecorder, name: str, columns: list[str]) -> None:
+        self._index_recorder, self._name, self._columns = module, name, columns
 
     def BestIndexObject(self, index_info: apsw.IndexInfo) -> bool:
         """Record as candidate indexes the columns by which SQLite's planner wants to search or sort this table."""
@@ -64,7 +64,7 @@ class _IndexProbeVirtualTable:
             columns = dict.fromkeys([*equal, *more])
             if columns and min(columns) >= 0:
                 names = tuple([self._columns[one] for one in columns][:_MAX_INDEX_COLUMNS])
-                self._probe_module.candidate_indexes[self._name, names] = None
+                self._index_recorder.candidate_indexes[self._name, names] = None
         return True
 
     def Disconnect(self) -> None:
@@ -78,7 +78,7 @@ def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> 
 
     `schema` has the name and SQL of every schema object, in the order of creation.
     """
-    module, made = _IndexProbeModule(), apsw.Connection(":memory:")
+    module, made = _CandidateIndexRecorder(), apsw.Connection(":memory:")
     made.create_module("asked", module, use_bestindex_object=True)  # type: ignore[arg-type]  # only to be planned for
     plain, recording = typed_connection(apsw.Connection(":memory:")), typed_connection(made)
     add_functions(plain)

@@ -22,7 +22,12 @@ from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli.lifecycle.cluster import RecoveredDatabase, RecoveredSystem
 from raylite.router.cli.printing.escaping import escape
-from raylite.router.cli.printing.output import format_value_for_display, label_for_json_key, print_json, table
+from raylite.router.cli.printing.output import (
+    format_value_for_display,
+    label_for_json_key,
+    print_json,
+    print_table,
+)
 from raylite.router.cli.printing.progress import console
 from raylite.router.cli.printing.wording import (
     ACTOR_COLUMN_HELP,
@@ -64,7 +69,7 @@ def print_databases(
                 row |= {"placement": one.placement, "host": one.host, "on_demand": list(one.on_demand)}
         rows.append(row)
     if as_json or not rows:
-        table(rows, as_json=as_json, empty=empty)
+        print_table(rows, as_json=as_json, empty=empty)
         return
     # Names must stay whole, because the next page starts after one.
     shown = Table(
@@ -143,7 +148,7 @@ def print_running_queries(found: Sequence[QueryInFlight], *, as_json: bool) -> N
         }
         for one in found
     ]
-    table(rows, as_json=as_json, empty="No queries are running.")
+    print_table(rows, as_json=as_json, empty="No queries are running.")
 
 
 def _format_statement(sql: str) -> str:
@@ -195,7 +200,7 @@ def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
 def print_replaced_followers(found: Mapping[str, str], *, as_json: bool) -> None:
     """Print the new follower of each database in which a follower was replaced."""
     rows = [{"database": name, "follower": one} for name, one in found.items()]
-    table(rows, as_json=as_json, empty="No followers needed to be moved.")
+    print_table(rows, as_json=as_json, empty="No followers needed to be moved.")
 
 
 def print_recovered_system(found: RecoveredSystem, *, as_json: bool) -> None:
@@ -235,7 +240,7 @@ def render_actor_table(
     """
     is_wide = bool(homes) and width >= _WIDE_TERMINAL_WIDTH
     explained = [name.replace(" ", "\n") for name in ACTOR_COLUMN_HELP]
-    names = ("actor", "region", "pid", "state", *explained, *(_WIDE_TERMINAL_COLUMNS if is_wide else ()))
+    names = ("actor", "region", "pid", "state", *explained, *(_EXTRA_ACTOR_TABLE_COLUMNS if is_wide else ()))
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
     for name in names:
         table.add_column(name, overflow="fold", no_wrap=name != "actor")
@@ -256,7 +261,7 @@ def render_actor_table(
     return Group(*(Text(line, style="red") for line in trouble), table)
 
 
-_WIDE_TERMINAL_COLUMNS = ("node", "uptime", "size")
+_EXTRA_ACTOR_TABLE_COLUMNS = ("node", "uptime", "size")
 _WIDE_TERMINAL_WIDTH = 110
 _MAX_LAG_MS_WITH_DECIMALS = 1000
 """The replication lag from which decimals are omitted, so that the table fits 80 columns."""

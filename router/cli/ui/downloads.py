@@ -104,7 +104,9 @@ def _deduplicate_column_names(columns: Sequence[str]) -> list[str]:
     return names
 
 
-def download_button(choices: Iterable[str], download: Callable[[str], Awaitable[None]]) -> ui.dropdown_button:
+def add_download_button(
+    choices: Iterable[str], download: Callable[[str], Awaitable[None]]
+) -> ui.dropdown_button:
     """Add a menu of downloads, which shows a spinner while the file is written."""
 
     async def start(choice: str) -> None:

@@ -13,7 +13,7 @@ from nicegui import ui
 
 from raylite.policies.errors import Error
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 CHART_GRAY_COLOR: Final = "#8888"
 INPUT_FIELD_PROPS: Final = "dense outlined options-dense"
 """The style properties of the web UI's input fields, in the syntax of Quasar, the component library of NiceGUI."""
@@ -90,7 +90,7 @@ def update_chart(chart: ui.echart, options: dict[str, Any]) -> None:
     chart.update()
 
 
-async def run_or_show_error(work: Callable[[], T]) -> T | None:
+async def run_or_show_error(work: Callable[[], ResultT]) -> ResultT | None:
     """Run a function on another thread and return its result. After an error, show the error and return None."""
     try:
         return await asyncio.to_thread(work)

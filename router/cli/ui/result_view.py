@@ -14,7 +14,7 @@ from raylite.policies.query import Value
 from raylite.router.cli.ui.downloads import (
     SUFFIXES_BY_DOWNLOAD_FORMAT,
     Downloads,
-    download_button,
+    add_download_button,
     write_rows,
 )
 from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
@@ -38,7 +38,7 @@ class ResultView:
         with add_toolbar():
             self._pager = Pager(self._show_current_page)
             ui.space()
-            self._download_button = download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download)
+            self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download)
         self.show((), ())
 
     def show(self, columns: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 from nicegui import ui
 
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
-from raylite.router.cli.ui.downloads import Downloads, download_button
+from raylite.router.cli.ui.downloads import Downloads, add_download_button
 from raylite.router.cli.ui.grids import Grid, text_column
 from raylite.router.cli.ui.parts import add_table_dropdown, add_toolbar, add_toolbar_button, run_or_show_error
 from raylite.router.cli.ui.table_sql import (
@@ -83,7 +83,7 @@ class SchemaTab:
             self._table_dropdown = add_table_dropdown().on_value_change(self._show_schema)
             add_toolbar_button("Refresh", "refresh", self.refresh)
             ui.space()
-            download_button(_EXPORT_CHOICES, self._download)
+            add_download_button(_EXPORT_CHOICES, self._download)
         self._grid = Grid([text_column(name, name) for name in _GRID_COLUMNS])
         self._schema_sql_label = ui.label().classes(
             "w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10"

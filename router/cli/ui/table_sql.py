@@ -120,7 +120,7 @@ class Table:
         )
         return BoundSql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
 
-    def rows(self, filters: Sequence[RowFilter] = (), sort: SortOrder | None = None) -> BoundSql:
+    def matching_rows_sql(self, filters: Sequence[RowFilter] = (), sort: SortOrder | None = None) -> BoundSql:
         """Build the query for the complete values of all matching rows."""
         return self._select_sql([_qualify_column(column.name) for column in self.columns], filters, sort)
 

@@ -22,7 +22,7 @@ from raylite.router.cli.ui.dialogs import ask_for_row, confirm
 from raylite.router.cli.ui.downloads import (
     SUFFIXES_BY_DOWNLOAD_FORMAT,
     Downloads,
-    download_button,
+    add_download_button,
     write_rows,
 )
 from raylite.router.cli.ui.filter_bar import FilterBar
@@ -76,7 +76,7 @@ class TablesTab:
             ui.space()
             self._add_row_button = add_toolbar_button("Add row", "add", self._add_row)
             self._delete_button = add_toolbar_button("Delete rows", "delete", self._delete_selected_rows)
-            self._download_button = download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
+            self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
         self._filter_bar = FilterBar(self._reload_from_first_page)
         self._error_panel = ui.column().classes("w-full empty:hidden")
         self._grid = DataGrid(self._set_sort)
@@ -284,7 +284,7 @@ class TablesTab:
                 _write_table_to_file,
                 self._database_or_past_state,
                 table,
-                table.rows(self._filter_bar.active_filters, self._sort_order),
+                table.matching_rows_sql(self._filter_bar.active_filters, self._sort_order),
                 form,
             )
             await self._downloads.start_download(f"{table.name}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write)

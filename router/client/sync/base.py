@@ -19,7 +19,7 @@ from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.features.calls.query_executor import FunctionQueryExecutor, run_without_event_loop
 from raylite.router.query.write import WritePermit
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 MIN_TIMEOUT_SECONDS = 0.001
 """The timeout that the background loop gets if a blocking read has used up the whole timeout."""
 
@@ -33,9 +33,9 @@ class BlockingHandle:
     def _resolve_timeout(self, timeout: float | None) -> float:
         return resolve_timeout_seconds(timeout, self._seconds, self._asker.config)
 
-    def _wait(
-        self, ask: Callable[[float, WritePermit], Coroutine[object, object, T]], timeout: float | None
-    ) -> T:
+    def _run_blocking(
+        self, ask: Callable[[float, WritePermit], Coroutine[object, object, ResultT]], timeout: float | None
+    ) -> ResultT:
         """Run a query other than COMMIT and block for its result. Only a sent write can raise `OutcomeUnknown`.
 
         `BackgroundLoop.run` raises that error for any work that is cut off by a shutdown or by a blocked event loop.
@@ -55,7 +55,7 @@ class BlockingHandle:
                 raise Unreachable(error.database, error.reason) from None
             raise
 
-    async def _run(
+    async def _run_query_async(
         self, mode: Mode, texts: Sequence[SqlStatement], seconds: float, permit: WritePermit
     ) -> TimedResponse:
         return await self._asker.run_query(mode, validate_batch_size(texts), seconds, permit)

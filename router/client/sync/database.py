@@ -139,8 +139,9 @@ class Database(DatabaseOrSession):
             db.exec("CREATE TABLE items (name TEXT); CREATE INDEX items_name ON items (name)")
             ```
         """
-        asked = self._wait(
-            partial(self._run, Mode.SCRIPT, (build_validated_statement(Mode.SCRIPT, sql),)), timeout
+        asked = self._run_blocking(
+            partial(self._run_query_async, Mode.SCRIPT, (build_validated_statement(Mode.SCRIPT, sql),)),
+            timeout,
         )
         return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)
 
@@ -496,7 +497,7 @@ class Database(DatabaseOrSession):
         self._alter_feed(build_retention_change(keep_seconds, keep_bytes), timeout)
 
     def _alter_feed(self, alteration: FeedSettingsChange, timeout: float | None) -> None:
-        self._wait(partial(alter_feed, self._asker, alteration), timeout)
+        self._run_blocking(partial(alter_feed, self._asker, alteration), timeout)
 
     def create_vector_index(
         self,

@@ -127,4 +127,4 @@ class Queries(BlockingHandle):
             one.inner if isinstance(one, Statement) else one
             for one in validate_statement_iterable(statements)
         ]
-        return self._wait(partial(run_batch, self._asker, inner), timeout)
+        return self._run_blocking(partial(run_batch, self._asker, inner), timeout)

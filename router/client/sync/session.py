@@ -161,7 +161,7 @@ class DatabaseOrSession(Queries):
             ```
         """
         call = FunctionCall(function, args)
-        return call.unpack_result(self._wait(partial(call.send, self._asker), timeout))
+        return call.unpack_result(self._run_blocking(partial(call.send, self._asker), timeout))
 
 
 class Session(DatabaseOrSession):
@@ -254,7 +254,8 @@ class Session(DatabaseOrSession):
         began = boottime()
         return (
             self._inner.read(texts, seconds, mode=mode)
-            or self._wait(
-                partial(self._run, mode, texts), max(MIN_TIMEOUT_SECONDS, seconds - (boottime() - began))
+            or self._run_blocking(
+                partial(self._run_query_async, mode, texts),
+                max(MIN_TIMEOUT_SECONDS, seconds - (boottime() - began)),
             ).answer
         )

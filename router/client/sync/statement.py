@@ -107,7 +107,7 @@ class Statement(BlockingHandle):
             print(result.meta.served_by_region)
             ```
         """
-        asked = self._ask(timeout)
+        asked = self._execute(timeout)
         return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     def run(self, *, timeout: float | None = None) -> Result:
@@ -153,7 +153,7 @@ class Statement(BlockingHandle):
         )  # on this thread, because a generator may itself run queries
         if not text.rows:
             return empty_result()
-        asked = self._wait(partial(self._run, Mode.MANY, (text,)), timeout)
+        asked = self._run_blocking(partial(self._run_query_async, Mode.MANY, (text,)), timeout)
         return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     @overload
@@ -185,7 +185,7 @@ class Statement(BlockingHandle):
             assert find.bind(99).first() is None
             ```
         """
-        return first_row_or_value(self._ask(timeout).answer.results[0], column)
+        return first_row_or_value(self._execute(timeout).answer.results[0], column)
 
     def raw(self, *, column_names: bool = False, timeout: float | None = None) -> list[list[Value]]:
         """Run the statement and return each row as a list. Columns that share a name are all kept.
@@ -203,7 +203,7 @@ class Statement(BlockingHandle):
             assert rows == [["customer", "qty"], ["ada", 3], ["grace", 5]]
             ```
         """
-        return rows_as_lists(self._ask(timeout).answer.results[0], column_names=column_names)
+        return rows_as_lists(self._execute(timeout).answer.results[0], column_names=column_names)
 
     def stream(self, *, timeout: float | None = None) -> RowStream:
         """Run the statement and return its rows in batches, so that a result of any size needs little memory.
@@ -231,7 +231,7 @@ class Statement(BlockingHandle):
             ```
         """
         seconds = self._resolve_timeout(timeout)
-        asked = Statement(self._inner.batched(), seconds)._ask(None)
+        asked = Statement(self._inner.batched(), seconds)._execute(None)
         return RowStream(self._asker.router, asked, seconds, background.loop)
 
     def watch(self, *, timeout: float | None = None, idle_timeout: float | None = None) -> LiveQuery:
@@ -268,12 +268,12 @@ class Statement(BlockingHandle):
         text = self._inner.text_for(self._asker.database_id)
         return LiveQuery(self._asker, text, self._resolve_timeout(timeout), idle_timeout)
 
-    def _ask(self, timeout: float | None) -> TimedResponse:
+    def _execute(self, timeout: float | None) -> TimedResponse:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""
         seconds = (
             self._seconds if timeout is None else self._resolve_timeout(timeout)
         )  # saves two calls per read
         began = boottime()
-        return self._inner.read(seconds) or self._wait(
+        return self._inner.read(seconds) or self._run_blocking(
             self._inner.ask, max(MIN_TIMEOUT_SECONDS, seconds - (boottime() - began))
         )

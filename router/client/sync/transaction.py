@@ -77,7 +77,7 @@ class Transaction(Queries):
 
     def answer(self, texts: Sequence[SqlStatement], *, mode: Mode, timeout: float | None = None) -> Answer:
         """Internal: run statements in this transaction and return the raw response."""
-        return self._wait(partial(self._run, mode, texts), timeout).answer
+        return self._run_blocking(partial(self._run_query_async, mode, texts), timeout).answer
 
     def commit(self, *, timeout: float | None = None) -> None:
         """Commit the transaction. The transaction cannot be used afterwards, even if the commit fails.

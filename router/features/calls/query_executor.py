@@ -15,7 +15,7 @@ from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 BlockingQuerySender = Callable[
     ["FunctionQueryExecutor", Mode, tuple[Statement, ...], float], Answer | Failure
 ]
@@ -90,7 +90,7 @@ class FunctionQueryExecutor(TransactionExecutor):
             self.requested_commit_or_rollback, self.has_ended = Mode.ROLLBACK, True
 
 
-def run_without_event_loop(work: Coroutine[object, object, T]) -> T:
+def run_without_event_loop(work: Coroutine[object, object, ResultT]) -> ResultT:
     """Run a coroutine to completion without an event loop, and return its result.
 
     The coroutine may await only the methods of `FunctionQueryExecutor`, which never suspend.
@@ -98,5 +98,5 @@ def run_without_event_loop(work: Coroutine[object, object, T]) -> T:
     try:
         work.send(None)
     except StopIteration as stopped:
-        return cast("T", stopped.value)
+        return cast("ResultT", stopped.value)
     raise AssertionError("the queries of a function never suspend")

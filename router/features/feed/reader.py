@@ -34,7 +34,7 @@ from raylite.router.query.watch import wait_for_commit
 ValuesByColumnName = dict[str, Value | list[str]]
 ChangeOperation = Literal["insert", "update", "delete", "schema", "gap"]
 
-_MIN_MAX_FEED_POSITION_QUERY: Final = Statement(
+_FEED_POSITION_RANGE_QUERY: Final = Statement(
     f"SELECT (SELECT min(position) FROM {CHANGES_TABLE}), (SELECT max(position) FROM {CHANGES_TABLE})",
     is_own=True,
 )
@@ -149,7 +149,7 @@ class FeedReader:
         start = (cursor.position, cursor.changes_consumed == ALL_CHANGES_CONSUMED) if cursor else (None, True)
         page = Statement(_SELECT_FEED_PAGE_SQL, start, is_own=True)
         while True:
-            answer = await self._query_feed_or_raise(_MIN_MAX_FEED_POSITION_QUERY, page)
+            answer = await self._query_feed_or_raise(_FEED_POSITION_RANGE_QUERY, page)
             oldest, newest = cast("tuple[int, int]", answer.results[0].rows[0])
             rows = [*map(_FeedRow._make, answer.results[1].rows)]
             if cursor is None or not (reason := _invalid_cursor_reason(cursor, rows, oldest)):

@@ -14,7 +14,7 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import ColumnType, TableLoad
 from raylite.policies.features.transfer import ImportCommitted, TransferFormat
 from raylite.policies.query import InternalSqlText, Mode
-from raylite.policies.session import FIRST_PRIMARY, begin
+from raylite.policies.session import FIRST_PRIMARY, initial_session_state
 from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.execution.askers import PrimaryAsker, run_internal_select
 from raylite.router.execution.cursors import open_row_stream
@@ -110,7 +110,7 @@ async def export_table(
     target = await describe_table(asker, tables[0], stop.seconds_left)
     if not target.columns:
         raise ParameterError(f"there is no table {target.table_name!r} to export")
-    session = new_session_on_same_database(asker, begin(FIRST_PRIMARY))
+    session = new_session_on_same_database(asker, initial_session_state(FIRST_PRIMARY))
     statement = build_validated_statement(
         Mode.RUN, InternalSqlText(f"SELECT * FROM {quote_identifier(target.table_name)}")
     )

@@ -35,7 +35,7 @@ from raylite.policies.features.vectors import (
     valid_vector_condition_sql,
 )
 from raylite.policies.query import Mode, Value
-from raylite.policies.session import FIRST_PRIMARY, begin
+from raylite.policies.session import FIRST_PRIMARY, initial_session_state
 from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.execution.askers import PrimaryAsker, run_internal_select
 from raylite.router.execution.parameters import (
@@ -131,7 +131,7 @@ class _VectorColumn:
         self._cancellation_token = CancellationToken(self._timeout_seconds)
         self._primary_query_executor, self._session = (
             asker,
-            new_session_on_same_database(asker, begin(FIRST_PRIMARY)),
+            new_session_on_same_database(asker, initial_session_state(FIRST_PRIMARY)),
         )
         self._table, self._column = table, column
         self._quoted_column_name = f"t.{quote_identifier(column)}"

@@ -24,7 +24,7 @@ from raylite.router.execution.parameters import Parameters, bind_statement
 
 _FILTER_OVERFETCH_FACTOR: Final = 10
 """The factor by which a vector search with a filter increases the number of neighbours that it requests."""
-_MIN_MATCHES_PER_RESULT_ROW: Final = 5
+_MIN_FILTERED_CANDIDATES_PER_RESULT: Final = 5
 """The number of index candidates that must pass the filter for each result row. With fewer, the candidates may miss
 the nearest rows, so the search compares all matching rows instead."""
 
@@ -61,7 +61,7 @@ def build_search_statement(
         neighbours,
         metric,
         0 if exact else effort,
-        _MIN_MATCHES_PER_RESULT_ROW * tuned,
+        _MIN_FILTERED_CANDIDATES_PER_RESULT * tuned,
         k,
     )
     return bind_statement(_search_sql(table, column, where, names), (*given, *own))

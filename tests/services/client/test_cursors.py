@@ -182,7 +182,7 @@ def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
 
 
 def test_unread_cursor_holds_no_snapshot_and_no_connection(served: PythonSystem, database: Database) -> None:
-    streams = [database.prepare(ALL).stream() for _ in range(2 * limits.READ_CONNECTIONS)]
+    streams = [database.prepare(ALL).stream() for _ in range(2 * limits.MAX_CONCURRENT_SLOW_READS)]
     eventually(lambda: not service(served)._dispatcher.read_pool.pins_wal)
     database.exec("DELETE FROM t")
 

@@ -15,12 +15,12 @@ from tests.vector_data import vectors
 import raylite
 from raylite.actors.scheduler.memory import SharedMemoryBudget
 from raylite.policies import limits
-from raylite.policies.config import RANGES
+from raylite.policies.config import RANGES_BY_SETTING
 from raylite.router.cli.shell.completion import ShellCompleter
 from raylite.router.cli.ui import table_sql
 from raylite.router.ray_data.staging import StagingTable
 
-LOWEST = {name: RANGES[name].minimum for name in ("result_rows", "result_bytes")}
+LOWEST = {name: RANGES_BY_SETTING[name].minimum for name in ("result_rows", "result_bytes")}
 LONG = "x" * 5000
 COLUMNS = [f"column_{number}" for number in range(100)]
 _numbers = count()

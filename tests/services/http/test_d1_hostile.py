@@ -236,7 +236,7 @@ def test_a_body_has_bounds_of_time_and_size(tmp_path: Path, monkeypatch: pytest.
     async def case(client: Client) -> None:
         for path in (f"{SHOP}/query", f"{SHOP}/import", D1):
             assert code(await client.post(path, endless(), content_type=JSON)) == (413, 7400)
-        large = b" " * (limits.HTTP_GRAPHQL_BYTES + 1)
+        large = b" " * (limits.MAX_GRAPHQL_BODY_BYTES + 1)
         assert code(await client.post(GRAPHQL, large, content_type=JSON)) == (413, 7400)
         monkeypatch.setattr(limits, "HTTP_BODY_SECONDS", 0.2)
         for path in (f"{SHOP}/query", f"{SHOP}/export"):

@@ -145,7 +145,7 @@ def test_neighbour_is_served_while_slow_reads_hold_every_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared, "MAX_HOST_LONG_READS", 2)
-    monkeypatch.setattr(shared, "LONG_READS_UNTIL_ONE_PER_DATABASE", 1)
+    monkeypatch.setattr(shared, "HOST_LONG_READ_FAIRNESS_THRESHOLD", 1)
     monkeypatch.setattr("raylite.actors.scheduler.thread_pool.MAX_CONCURRENT_FAST_JOBS", 1)
 
     async def main() -> None:
@@ -226,7 +226,7 @@ def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
             long = host.start(host.shop, ENDLESS, number=number)
             await until(lambda: host.resources.memory_budget._running_query_meters)
             await host.run(host.blog, "INSERT INTO t VALUES (1)", transaction=b"t")
-            host.resources.memory_budget._pressure_threshold_bytes = pressure_bytes
+            host.resources.memory_budget._heap_pressure_threshold_bytes = pressure_bytes
             apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
             with pytest.raises(expected, match="memory"):
                 await host.run(

@@ -182,7 +182,7 @@ def test_slow_step_in_a_group_is_not_stuck_before_its_timeout(
 
 def test_deletion_fails_queued_reads(tmp_path: Path) -> None:
     async def case(shop: Shop) -> None:
-        reads = [shop.submit(ENDLESS, expect_read=True) for _ in range(limits.READ_CONNECTIONS + 3)]
+        reads = [shop.submit(ENDLESS, expect_read=True) for _ in range(limits.MAX_CONCURRENT_SLOW_READS + 3)]
         await shop.primary.quiesce(shop.system.database_id, 0.0, False)
         assert all(isinstance(one, Failure) for one in await asyncio.gather(*reads))
         await asyncio.sleep(6 * limits.SLOW_QUERY_THRESHOLD_SECONDS)  # the express connection becomes free

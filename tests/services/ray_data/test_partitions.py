@@ -13,7 +13,13 @@ from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.query import Value
 from raylite.router.client.sync import Database
 from raylite.router.ray_data.dataset import rows_to_arrow_table
-from raylite.router.ray_data.partitions import Column, ColumnKind, PartitionedReadPlan, plan, read_partition
+from raylite.router.ray_data.partitions import (
+    Column,
+    ColumnKind,
+    PartitionedReadPlan,
+    plan_partitioned_read,
+    read_partition,
+)
 
 REGIONS = ("weur", "apac")
 
@@ -43,7 +49,7 @@ def test_parts_are_read_by_different_replicas_and_together_are_all_rows(
     shop: Database, kept: PythonSystem
 ) -> None:
     shop.batch([shop.prepare("INSERT INTO t VALUES (?, ?, 'x')").bind(n * n, n) for n in range(100)])
-    made = plan(shop, "SELECT * FROM t WHERE b >= ? -- all;\n;", [10], 8, "", REGIONS)
+    made = plan_partitioned_read(shop, "SELECT * FROM t WHERE b >= ? -- all;\n;", [10], 8, "", REGIONS)
     assert [one.region for one in made.partitions] == [*REGIONS] * 4
     assert made.columns == (
         Column("a", ColumnKind.INTEGER, 100, 99 * 99),
@@ -72,7 +78,7 @@ def test_a_write_in_between_is_seen_by_all_parts_or_none(shop: Database, kept: P
     try:
         states: set[Value] = set()
         for _ in range(3):
-            made = plan(shop, "SELECT a, b FROM t", [], 5, "a", REGIONS)
+            made = plan_partitioned_read(shop, "SELECT a, b FROM t", [], 5, "a", REGIONS)
             found = rows_of(made, kept)
             assert sorted(a for a, _ in found if isinstance(a, int)) == list(range(200))
             seen = {b for _, b in found}
@@ -88,14 +94,14 @@ def test_a_write_in_between_is_seen_by_all_parts_or_none(shop: Database, kept: P
 
 def test_columns_of_one_name_are_told_apart_as_sqlite_does(shop: Database, kept: PythonSystem) -> None:
     shop.exec("INSERT INTO t VALUES (1, 2, 3), (2, 3, 4)")
-    made = plan(shop, "SELECT a, b AS a, c FROM t", [], 2, "a:1", REGIONS)
+    made = plan_partitioned_read(shop, "SELECT a, b AS a, c FROM t", [], 2, "a:1", REGIONS)
     assert read_partition(made, made.partitions[0], shop) == [["a", "a:1", "c"], [1, 2, "3"]]
     assert rows_of(made, kept) == [[1, 2, "3"], [2, 3, "4"]]
 
 
 def test_rows_without_a_number_belong_to_the_first_part(shop: Database, kept: PythonSystem) -> None:
     shop.exec("INSERT INTO t VALUES (1, NULL, NULL), (2, 1.5, 'x'), (3, 2, NULL), (4, NULL, 'y')")
-    made = plan(shop, "SELECT b, c FROM t", [], 3, "b", REGIONS)
+    made = plan_partitioned_read(shop, "SELECT b, c FROM t", [], 3, "b", REGIONS)
     assert made.columns == (Column("b", ColumnKind.REAL, 1.5, 2), Column("c", ColumnKind.TEXT))
     parts = [read_partition(made, part, kept.database())[1:] for part in made.partitions]
     assert sorted(map(repr, parts[0])) == ["[1.5, 'x']", "[None, 'y']", "[None, None]"]
@@ -105,21 +111,23 @@ def test_rows_without_a_number_belong_to_the_first_part(shop: Database, kept: Py
 def test_what_cannot_be_cut_or_typed_is_refused_before_a_row_is_read(shop: Database) -> None:
     shop.exec("INSERT INTO t VALUES (1, 'x', 'x'), (2, 3, 'y'), (3, 9e999, 'z')")
     with pytest.raises(ParameterError, match=r"several types \(integer and text\).*Use CAST"):
-        plan(shop, "SELECT a, b FROM t WHERE a < 3", [], 2, "", REGIONS)
+        plan_partitioned_read(shop, "SELECT a, b FROM t WHERE a < 3", [], 2, "", REGIONS)
     with pytest.raises(ParameterError, match="no column that contains only finite numbers"):
-        plan(shop, "SELECT c FROM t", [], 2, "", REGIONS)
+        plan_partitioned_read(shop, "SELECT c FROM t", [], 2, "", REGIONS)
     with pytest.raises(ParameterError, match=r"no column 'b' that .* these columns: a\."):
-        plan(shop, "SELECT a, CAST(b AS REAL) AS b FROM t", [], 2, "b", REGIONS)
+        plan_partitioned_read(shop, "SELECT a, CAST(b AS REAL) AS b FROM t", [], 2, "b", REGIONS)
     with pytest.raises(ParameterError, match="between 1 and 10,000"):
-        plan(shop, "SELECT a FROM t", [], 0, "", REGIONS)
+        plan_partitioned_read(shop, "SELECT a FROM t", [], 0, "", REGIONS)
     with pytest.raises(ParameterError, match="'b' mixes REAL values with integers that are too large"):
-        plan(shop, f"SELECT 0.5 AS b UNION SELECT {2**60} UNION SELECT 1e300", [], 2, "", REGIONS)
+        plan_partitioned_read(
+            shop, f"SELECT 0.5 AS b UNION SELECT {2**60} UNION SELECT 1e300", [], 2, "", REGIONS
+        )
 
 
 def test_a_result_may_have_as_many_columns_as_sqlite_allows(shop: Database, kept: PythonSystem) -> None:
     columns = ", ".join(f"a AS c{number}" for number in range(2000))
     shop.exec("INSERT INTO t VALUES (1, 0, ''), (2, 0, '')")
-    made = plan(shop, f"SELECT {columns} FROM t", [], 2, "", REGIONS)
+    made = plan_partitioned_read(shop, f"SELECT {columns} FROM t", [], 2, "", REGIONS)
     assert rows_of(made, kept) == [[1] * 2000, [2] * 2000]
 
 
@@ -127,16 +135,16 @@ def test_one_part_needs_no_cold_storage_and_more_say_that_they_do(
     database: Database, served: PythonSystem
 ) -> None:
     database.exec("CREATE TABLE t (a, b); INSERT INTO t VALUES (1, 'x'), (NULL, 'y')")
-    made = plan(database, "SELECT * FROM t", [], 1, "", REGIONS)
+    made = plan_partitioned_read(database, "SELECT * FROM t", [], 1, "", REGIONS)
     names, *rows = read_partition(made, made.partitions[0], served.database())
     found = rows_to_arrow_table(made.columns, names, rows)
     assert found.to_pydict() == {"a": [1, None], "b": ["x", "y"]}
     with pytest.raises(NotAllowed, match="without cold storage"):
-        plan(database, "SELECT * FROM t", [], 2, "", REGIONS)
+        plan_partitioned_read(database, "SELECT * FROM t", [], 2, "", REGIONS)
 
 
 def test_no_rows_are_one_part_with_all_columns(shop: Database, kept: PythonSystem) -> None:
-    made = plan(shop, "SELECT * FROM t", [], 4, "", REGIONS)
+    made = plan_partitioned_read(shop, "SELECT * FROM t", [], 4, "", REGIONS)
     assert len(made.partitions) == 1
     names, *rows = read_partition(made, made.partitions[0], kept.database())
     assert rows_to_arrow_table(made.columns, names, rows).to_pydict() == {"a": [], "b": [], "c": []}

@@ -133,7 +133,7 @@ class FollowerProcess(Process):
         assert self.log is not None, "a promise waits in a log"
         if self.disk.full is not Full.ALL:
             self.carry_out(self.log.tick(self.now()), 0)
-        if self.log.has_deferred_promise:  # for a lease, or for space on the disk
+        if self.log.has_deferred_promise_request:  # for a lease, or for space on the disk
             self.after(DEFAULT_CONFIG.lease_seconds / 20, self._tick)
         else:
             self._promises = 0

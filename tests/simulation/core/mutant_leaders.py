@@ -17,7 +17,7 @@ from raylite.actors.core.progress import PeerProgress
 from raylite.actors.core.quorum import Voters
 from raylite.actors.core.sending import AppendSender, SendAppend
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.quorum import Member, Members, agreed
+from raylite.policies.quorum import Member, Members, highest_value_reached_by_quorum
 
 
 def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryStateMachine]:
@@ -62,7 +62,7 @@ class CountsOldEntries(leader.Leader):
         effects = super()._on_appended(peer, reply, now)
         adopted, committed = self.chunk_window.start_position, self.commit_index.position
         held = (
-            agreed(self.voters.members, self.voters.acked_chunk_ordinal) >= 0
+            highest_value_reached_by_quorum(self.voters.members, self.voters.acked_chunk_ordinal) >= 0
             and not self.chunk_window.first_ordinal
         )
         if not held or committed.sequence >= adopted.sequence:
@@ -117,8 +117,8 @@ class EndsChangesEarly(leader.Leader):
 
 class HastyMembership(leader.MembershipChange):
     def on_commit_advanced(self) -> list[leader.ProposeMembers]:
-        self._uncommitted_entry_end_ordinal = (
-            0 if self._voters.members.incoming else self._uncommitted_entry_end_ordinal
+        self._uncommitted_entry_end_chunk_ordinal = (
+            0 if self._voters.members.incoming else self._uncommitted_entry_end_chunk_ordinal
         )
         return super().on_commit_advanced()
 

@@ -135,7 +135,7 @@ class Replica(Process):
         )
         for effect in effects:
             match effect:
-                case core.Rebuild():
+                case core.RebuildReplica():
                     self._rebuild()
                     return
                 case core.ReplyToLeader():
@@ -162,14 +162,14 @@ class Replica(Process):
             self._jobs.popleft()()
         self._busy = self._held_up
 
-    def _apply(self, effect: core.WriteChunks | core.TruncateChunks | core.Publish) -> None:
+    def _apply(self, effect: core.WriteChunks | core.TruncateChunks | core.PublishToReaders) -> None:
         match effect:
             case core.WriteChunks():
                 for chunk, encoded in zip(effect.chunks, effect.encoded, strict=True):
                     self.file.append(chunk, encoded)
             case core.TruncateChunks():
                 self.file.cut(effect.position)
-            case core.Publish():
+            case core.PublishToReaders():
                 self._publish(effect.position)
 
     def _publish(self, position: Bookmark) -> None:

@@ -21,7 +21,7 @@ from raylite.policies.session import (
     FIRST_UNCONSTRAINED,
     PRIMARY_ONLY_STATE,
     SessionState,
-    begin,
+    initial_session_state,
 )
 
 RETRY_SECONDS = (0.02, 0.3)
@@ -94,7 +94,7 @@ class Session(Process):
     def start(self, constraint: str) -> None:
         """Begins the next session."""
         self.count += 1
-        self.state = begin(constraint)
+        self.state = initial_session_state(constraint)
         self.floor = self.state.bookmark.sequence if self.state.bookmark else 0
 
     def next(self) -> None:

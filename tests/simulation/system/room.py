@@ -167,7 +167,7 @@ def _slow_down_queries(seed: int) -> None:
     Slow queries leave the event loop, the express lane and group commits. With one general read connection, two
     concurrent reads are enough to use the express lane.
     """
-    limits.READ_CONNECTIONS = 1
+    limits.MAX_CONCURRENT_SLOW_READS = 1
     chance, start = Random(f"slow queries {seed}"), QueryTracer.start_query
 
     def start_slowly(self: QueryTracer, *args: Any, **kwargs: Any) -> None:

@@ -433,7 +433,7 @@ def test_followers_trim_the_log_of_an_evicted_database():
             system.service(one.follower)._log_store._logs[entry.database_id] for one in entry.members.current
         ]
         assert all(log.stored_log.oldest_segment is not None for log in logs)
-        hibernation.excess_guests = lambda guests, capacity: 1
+        hibernation.guest_count_to_evict = lambda guests, capacity: 1
         await until(lambda: not guests(system))
         await asyncio.sleep(1)
         assert all(log.stored_log.oldest_segment is None for log in logs)

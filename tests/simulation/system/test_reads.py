@@ -103,8 +103,10 @@ def test_slow_reads_block_neither_fast_reads_nor_writes() -> None:
         database = await prepared(driver, "shop")
         await insert(database, 0)
         starts = delay_reads(SLOW_SQL, 5.0)
-        slow = asyncio.gather(*(database.prepare(SLOW_SQL).raw() for _ in range(limits.READ_CONNECTIONS)))
-        await until(lambda: len(starts) == limits.READ_CONNECTIONS, 1.0)
+        slow = asyncio.gather(
+            *(database.prepare(SLOW_SQL).raw() for _ in range(limits.MAX_CONCURRENT_SLOW_READS))
+        )
+        await until(lambda: len(starts) == limits.MAX_CONCURRENT_SLOW_READS, 1.0)
         async with asyncio.timeout(0.5):
             await insert(database, 1)
             assert await rows(database) == [0, 1]
@@ -119,7 +121,7 @@ def test_deleting_a_database_with_queued_reads_does_not_crash_its_primary() -> N
         await insert(database, 0)
         delay_reads(SLOW_SQL, 1.0)
         system.bucket.seconds = 5.0  # the running reads end during the last upload
-        reads = [database.prepare(SLOW_SQL).raw() for _ in range(4 * limits.READ_CONNECTIONS)]
+        reads = [database.prepare(SLOW_SQL).raw() for _ in range(4 * limits.MAX_CONCURRENT_SLOW_READS)]
         outcomes = asyncio.gather(*reads, return_exceptions=True)
         await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop", seconds=90.0)
         assert any(isinstance(one, Error) for one in await outcomes)

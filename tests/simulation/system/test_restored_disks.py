@@ -18,7 +18,7 @@ from raylite.actors.registry.lifecycle import removal
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotPrimary, Unreachable
 from raylite.policies.system import REGISTRY_ACTOR_NAME
-from raylite.router.admin.resolution import resolve
+from raylite.router.admin.resolution import resolve_log_conflicts
 
 PRIMARY = "primary:shop"
 
@@ -88,7 +88,7 @@ class Shop:
         return held.tail, log.base_position
 
     async def resolve(self, name="shop", *, take=False):
-        return "\n".join(await resolve(self.driver.peers.call, name, take_cold_storage=take))
+        return "\n".join(await resolve_log_conflicts(self.driver.peers.call, name, take_cold_storage=take))
 
     def saved_rows(self):
         (path,) = self.system.directory.glob("*/lost/*")

@@ -11,7 +11,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.platform import machine
-from raylite.actors.platform.cancellation import cancelled_queries
+from raylite.actors.platform.cancellation import cancelled_query_numbers
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.policies import limits
@@ -399,7 +399,9 @@ def test_blocked_live_query_reaches_its_own_timeout(blockers, timeout):
         await insert(db, 1)
         blocked = Consumer(db.prepare(sql), timeout=timeout)
         await blocked.reaches([1])
-        reads = [] if count else [db.execute(SLOW, [key]) for key in range(limits.READ_CONNECTIONS + 1)]
+        reads = (
+            [] if count else [db.execute(SLOW, [key]) for key in range(limits.MAX_CONCURRENT_SLOW_READS + 1)]
+        )
         reading = asyncio.gather(*reads)
         await asyncio.sleep(2)
         delay_reads(sql, 1.5)
@@ -422,7 +424,7 @@ def test_run_is_cancelled_when_its_client_has_left(has_successor):
         await insert(db, 1)
         await asyncio.sleep(8)
         ((query, _),) = system.service(PRIMARY).queries_in_progress()
-        assert query.number not in cancelled_queries
+        assert query.number not in cancelled_query_numbers
         await insert(db, 2)
         first.task.cancel()
         if has_successor:
@@ -431,7 +433,7 @@ def test_run_is_cancelled_when_its_client_has_left(has_successor):
             await second.reaches([2])
             await insert(db, 3)
             await second.reaches([3], 10)
-        await until(lambda: query.number in cancelled_queries, 8)
+        await until(lambda: query.number in cancelled_query_numbers, 8)
 
     repeat = QueryTracer.run_cached_statement
     used(use)

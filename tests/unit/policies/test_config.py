@@ -10,8 +10,8 @@ import pytest
 from raylite.policies import limits
 from raylite.policies.config import (
     DEFAULT_CONFIG,
-    PLACEMENTS,
-    RANGES,
+    PLACEMENT_MODE_NAMES,
+    RANGES_BY_SETTING,
     Config,
     changed_settings,
     check_running_config,
@@ -24,11 +24,11 @@ from raylite.policies.hosting import PlacementMode
 
 def test_every_numeric_setting_has_a_range() -> None:
     defaults = msgspec.structs.asdict(DEFAULT_CONFIG)
-    assert list(RANGES) == [name for name, value in defaults.items() if not isinstance(value, str)]
+    assert list(RANGES_BY_SETTING) == [name for name, value in defaults.items() if not isinstance(value, str)]
 
 
 def test_placement_accepts_only_the_modes() -> None:
-    assert tuple(PlacementMode) == PLACEMENTS
+    assert tuple(PlacementMode) == PLACEMENT_MODE_NAMES
     assert changed_settings(checked_config({"placement": "shared"})) == {"placement": "shared"}
     for value in ("Shared", "", 1, None, ["auto"]):
         with pytest.raises(ParameterError, match="auto, dedicated or shared"):
@@ -40,9 +40,9 @@ def test_running_system_refuses_another_placement() -> None:
         check_running_config({"placement": "shared"}, DEFAULT_CONFIG)
 
 
-@pytest.mark.parametrize("name", RANGES)
+@pytest.mark.parametrize("name", RANGES_BY_SETTING)
 def test_range_is_inclusive(name: str) -> None:
-    minimum, maximum = RANGES[name]
+    minimum, maximum = RANGES_BY_SETTING[name]
     check_setting(name, minimum)
     check_setting(name, maximum)
     for value in (minimum - 1, maximum + 1):
@@ -50,7 +50,7 @@ def test_range_is_inclusive(name: str) -> None:
             checked_config({name: value})
 
 
-@pytest.mark.parametrize("name", RANGES)
+@pytest.mark.parametrize("name", RANGES_BY_SETTING)
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), "10", None, True])
 def test_value_must_be_a_finite_number(name, value) -> None:
     with pytest.raises(ParameterError, match=name):
@@ -98,6 +98,6 @@ def test_running_system_accepts_only_its_own_values() -> None:
 
 
 def test_ranges_fit_the_fixed_limits() -> None:
-    assert RANGES["result_bytes"].maximum + limits.SQL_BYTES < limits.MAX_FRAME_BYTES
-    assert RANGES["lease_seconds"].minimum > 4 * limits.HEARTBEAT_SECONDS
-    assert RANGES["lease_seconds"].maximum < limits.ACTOR_START_TIMEOUT_SECONDS
+    assert RANGES_BY_SETTING["result_bytes"].maximum + limits.SQL_BYTES < limits.MAX_FRAME_BYTES
+    assert RANGES_BY_SETTING["lease_seconds"].minimum > 4 * limits.HEARTBEAT_SECONDS
+    assert RANGES_BY_SETTING["lease_seconds"].maximum < limits.ACTOR_START_TIMEOUT_SECONDS

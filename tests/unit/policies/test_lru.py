@@ -12,6 +12,6 @@ def test_oldest_entry_is_evicted():
 
 
 def test_long_sql_is_not_kept():
-    cache, sql = SqlCache(2), "x" * (limits.CACHED_SQL_CHARACTERS + 1)
+    cache, sql = SqlCache(2), "x" * (limits.MAX_CACHED_SQL_CHARACTERS + 1)
     cache.put(sql, 1)
     assert cache.get(sql) is None

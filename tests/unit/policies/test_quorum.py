@@ -8,7 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies.quorum import Member, Members, agreed, has_quorum_without, is_quorum, majority
+from raylite.policies.quorum import (
+    Member,
+    Members,
+    has_quorum_without,
+    highest_value_reached_by_quorum,
+    is_quorum,
+    majority,
+)
 
 _POOL = tuple(Member(f"follower:{number}", "x") for number in range(7))
 _SETS = st.lists(st.sampled_from(_POOL), min_size=1, max_size=7, unique=True).map(tuple)
@@ -76,7 +83,7 @@ def test_what_is_agreed_is_the_highest_that_a_quorum_has_reached(members: Member
         for value in {-1, *values}
         if is_quorum(members, [one for one in members.all_members if reached[one] >= value])
     )
-    assert agreed(members, reached.__getitem__) == slow
+    assert highest_value_reached_by_quorum(members, reached.__getitem__) == slow
 
 
 def test_everyone_is_named_once_in_order() -> None:

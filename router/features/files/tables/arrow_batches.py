@@ -85,7 +85,9 @@ class ArrowSource:
         levels = [
             at for at, name in enumerate(frame.index.names) if name is not None and name not in frame.columns
         ]
-        names = [str(frame.index.names[at]) for at in levels] + [_column_name(one) for one in frame.columns]
+        names = [str(frame.index.names[at]) for at in levels] + [
+            _pandas_label_to_column_name(one) for one in frame.columns
+        ]
         check_column_names(names)
         if len(frame) and None in frame.index.names and frame.index.dtype.kind not in "iu":
             note = "The data frame's index has no name, so it was skipped. Call `reset_index()` to load it."
@@ -258,7 +260,7 @@ def batches_from_arrow(
         }
 
 
-def _column_name(name: object) -> str:
+def _pandas_label_to_column_name(name: object) -> str:
     return "_".join(str(one) for one in name if one != "") if isinstance(name, tuple) else str(name)
 
 

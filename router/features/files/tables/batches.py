@@ -56,7 +56,7 @@ _COLUMN_TYPE_BY_KINDS: Final = {
     ValueKinds.TEXT: ColumnType.TEXT,
     ValueKinds.BLOB: ColumnType.BLOB,
 }
-_KINDS_WITHOUT_CONVERSION: Final = {
+_PASSTHROUGH_KINDS_BY_TARGET_TYPE: Final = {
     TargetType.INTEGER: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER,
     TargetType.REAL: ValueKinds.INTEGER | ValueKinds.REAL,
     TargetType.NUMERIC: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER | ValueKinds.REAL,
@@ -205,7 +205,7 @@ class RowEncoder:
             )
             self._converters[name] = ColumnConverter(name, wanted) if wanted else None
         converter = self._converters[name]
-        if converter is None or column.value_kinds in _KINDS_WITHOUT_CONVERSION.get(
+        if converter is None or column.value_kinds in _PASSTHROUGH_KINDS_BY_TARGET_TYPE.get(
             converter.target_type, ValueKinds.NONE
         ):
             return column

@@ -19,7 +19,7 @@ from raylite.router.features.files.tables.text_files import check_empty_row_limi
 
 _LAYOUT_SAMPLE_CHARACTERS: Final = 64 << 10
 _READ_BLOCK_CHARACTERS: Final = limits.TABLE_LOAD_CHUNK_BYTES // 2
-_COLUMNS_PER_BLOCK_SIZE_INCREASE: Final = 200
+_COLUMNS_PER_EXTRA_READ_BLOCK: Final = 200
 """A block of CSV text grows by `_READ_BLOCK_CHARACTERS` for every this many columns in the file.
 
 Wide files need larger blocks, because each column of a block has a fixed cost.
@@ -99,7 +99,7 @@ class CellReader:
         self.quoted_columns: set[int] = set()
         delimiter = re.escape(layout.delimiter)
         self._empty_row_pattern = re.compile(rf"\n(?>(?:[^\S\n]|{delimiter})*)\n")
-        self._blank_removal_table = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
+        self._delete_blanks_translation = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
         lines.skip_lines(layout.preamble_line_count)
 
     def read_header(self) -> list[str]:
@@ -114,7 +114,7 @@ class CellReader:
     def read_row_blocks(self) -> Iterator[list[Any]]:
         """Yield the rows as one Arrow array of text for each column."""
         while block := self._line_reader.next_block(
-            _READ_BLOCK_CHARACTERS * (1 + self._layout.column_count // _COLUMNS_PER_BLOCK_SIZE_INCREASE)
+            _READ_BLOCK_CHARACTERS * (1 + self._layout.column_count // _COLUMNS_PER_EXTRA_READ_BLOCK)
         ):
             columns = [] if self._skip_blank_block(block) else self._parse_with_arrow(block)
             if columns is None:
@@ -131,7 +131,9 @@ class CellReader:
 
     def _skip_blank_block(self, block: str) -> bool:
         """Return whether a block has only empty rows. If so, add them to the count of skipped rows."""
-        if block[:100].translate(self._blank_removal_table) or block.translate(self._blank_removal_table):
+        if block[:100].translate(self._delete_blanks_translation) or block.translate(
+            self._delete_blanks_translation
+        ):
             return False
         lines = _count_lines(block)
         self.empty_row_count += lines

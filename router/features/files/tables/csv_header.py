@@ -24,7 +24,7 @@ _EMAIL_URL_BOOL_OR_UUID_PATTERN: Final = re.compile(
     r"|(?P<uuid>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})",
     re.IGNORECASE,
 )
-_MAX_CELL_CHARACTERS: Final = 200
+_MAX_SAMPLED_CELL_CHARACTERS: Final = 200
 _HORIZONTAL_RULE_PATTERN: Final = re.compile(r"-{2,}|-+(?:\+-+)+|\|(?: *:?-{3,}:? *\|)+")
 _NAME_EQUALS_VALUE_LINE_PATTERN: Final = re.compile(r" *[^,;\t|=]+ = ")
 _TOTALS_ROW_LABEL_PATTERN: Final = re.compile(
@@ -36,7 +36,7 @@ _NO_HEADER_ADVICE: Final = "If the file has no header, pass `header=False` or `-
 def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
     """Raise `ParameterError` if the header row looks like data. In doubtful cases, return a warning for the user."""
     header, *rows = (
-        [cell.strip()[:_MAX_CELL_CHARACTERS] for cell in row[: layout.column_count]]
+        [cell.strip()[:_MAX_SAMPLED_CELL_CHARACTERS] for cell in row[: layout.column_count]]
         for row in layout.sample_rows
     )
     columns = [[row[at] for row in rows if at < len(row) and row[at]] for at in range(len(header))]

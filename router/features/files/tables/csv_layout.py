@@ -214,7 +214,7 @@ def _find_header_or_first_row(
     if len(rows[0].non_empty_columns) == len(target.columns) and _matches_table_columns(rows[0], target):
         return 0
     comments = _count_comment_rows(rows)
-    return comments + _header_position(rows[comments:])
+    return comments + _count_title_rows(rows[comments:])
 
 
 def _count_comment_rows(rows: Sequence[_SampleRow]) -> int:
@@ -260,7 +260,7 @@ def _sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
     return rows
 
 
-def _header_position(rows: Sequence[_SampleRow]) -> int:
+def _count_title_rows(rows: Sequence[_SampleRow]) -> int:
     """Return the index of the header among the sample rows: 0, unless the first rows are clearly a title."""
     body = rows[len(rows) // 2 :]
     [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)

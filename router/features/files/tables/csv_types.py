@@ -33,7 +33,7 @@ _LEADING_ZERO_PATTERN: Final = r"^-?0\d"
 _NUMBER_LIKE_PATTERN: Final = r"^(?:[$€£¥] ?)?[-+(]?\p{Nd}[\p{Nd}.,．]*(?:[)-]| ?[%$€£¥]| \pL{1,3})?$"
 _DIGITS_WITH_EXPONENT_PATTERN: Final = r"^\d+(?:[eE]\d+)?$"
 _IPV4_PATTERN: Final = r"^(?:(?:25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(?:25[0-5]|2[0-4]\d|1?\d?\d)$"
-_DIGITS_WITH_OPTIONAL_000_PATTERN: Final = r"^[-+]?\d+(?:[.,]000)?$"
+_INTEGER_OR_ZERO_FRACTION_PATTERN: Final = r"^[-+]?\d+(?:[.,]000)?$"
 _LONG_NUMBER_PATTERN: Final = r"^[-+]?[^eE]{16}|[eE][-+]?\d{3}"
 _NUMBER_SEPARATOR_PATTERN: Final = re.compile(f"[.,{THOUSANDS_SEPARATORS}]")
 _NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC)
@@ -171,7 +171,7 @@ class ColumnProfile:
             self._may_be_ip_addresses = self._may_be_ip_addresses and _all_match(cleaned, _IPV4_PATTERN)
             self.has_nonzero_digits_after_separator = (
                 self.has_nonzero_digits_after_separator
-                or not _all_match(cleaned, _DIGITS_WITH_OPTIONAL_000_PATTERN)
+                or not _all_match(cleaned, _INTEGER_OR_ZERO_FRACTION_PATTERN)
             )
         if (
             self.target_type is None
@@ -257,11 +257,11 @@ class ColumnProfile:
         )
         is_phone_number = self.may_be_integers and self._has_plus_sign and not self._has_minus_sign
         return self.value_count > 0 and not (
-            self._has_leading_zero or is_too_long or is_phone_number or self._may_be_identifiers
+            self._has_leading_zero or is_too_long or is_phone_number or self._may_be_codes_or_ip_addresses
         )
 
     @property
-    def _may_be_identifiers(self) -> bool:
+    def _may_be_codes_or_ip_addresses(self) -> bool:
         """Whether the cells are numbers that could also be IP addresses, or codes such as 12E12."""
         return bool(self.possible_number_formats and self.non_integer_example) and (
             self._may_be_ip_addresses or self._may_be_alphanumeric_codes
@@ -294,7 +294,7 @@ class ColumnProfile:
             and 2 * self._number_like_cell_count >= self.value_count
         ):
             yield f"Column {name} is TEXT, because {self._non_numeric_cell_description}."
-        elif self._may_be_identifiers and not self._has_leading_zero:
+        elif self._may_be_codes_or_ip_addresses and not self._has_leading_zero:
             yield (
                 f"Column {name} is TEXT, because {self.non_integer_example}, which may be a code. "
                 f"To read numbers, pass {format_type_option(self.name, 'REAL')}."

@@ -195,10 +195,10 @@ def read_json_batches(
             ):
                 yield columns.build_batch(block)
                 block, keys, end = [], set(), scanner.consumed_character_count + _READ_BLOCK_CHARACTERS
-                check_empty_row_limit(file.name, empty, columns.rows)
+                check_empty_row_limit(file.name, empty, columns.row_count)
                 file.report_progress()
         yield columns.build_batch(block)
-        check_empty_row_limit(file.name, empty, columns.rows)
+        check_empty_row_limit(file.name, empty, columns.row_count)
         if empty:
             notes.append(f"Empty objects were skipped: {empty:,}.")
 
@@ -210,7 +210,7 @@ class _BatchBuilder:
         self._target_table, self._options, self._user_notes = target, options, notes
         self._columns_by_key: dict[str, _JsonColumnDecoder] = {}
         self._columns_by_casefolded_name: dict[bytes, _JsonColumnDecoder] = {}
-        self.rows = 0
+        self.row_count = 0
 
     def build_batch(self, records: Sequence[JsonObject]) -> ColumnBatch:
         """Convert the next JSON objects to a batch of columns."""
@@ -226,12 +226,12 @@ class _BatchBuilder:
                 if len(keys) == 1
                 else self._merge_keys_differing_in_case(records, keys)
             )
-            values = column.convert(found, self.rows + 1)
+            values = column.convert(found, self.row_count + 1)
             if (existing := self._target_table.column(column.name)) and existing.has_default:
                 absent = [at for at, one in enumerate(records) if one.keys().isdisjoint(keys)]
                 values = ColumnValues(values.value_kinds, values.values, row_indexes_using_default=absent)
             batch[column.name] = values
-        self.rows += len(records)
+        self.row_count += len(records)
         return batch
 
     def _add_column_for_key(self, key: str) -> _JsonColumnDecoder:
@@ -251,7 +251,7 @@ class _BatchBuilder:
 
     def _merge_keys_differing_in_case(self, records: Sequence[JsonObject], keys: Sequence[str]) -> list[Any]:
         found = []
-        for row, record in enumerate(records, self.rows + 1):
+        for row, record in enumerate(records, self.row_count + 1):
             present = [key for key in keys if key in record]
             if len(present) > 1:
                 raise ParameterError(

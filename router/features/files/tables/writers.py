@@ -71,7 +71,7 @@ class JsonWriter:
 
     def write(self, rows: Rows) -> None:
         """Write one JSON object for each row."""
-        objects = [dict(zip(self._columns, map(_json_value, row), strict=True)) for row in rows]
+        objects = [dict(zip(self._columns, map(_to_json_value, row), strict=True)) for row in rows]
         if self._is_json_lines:
             self._file.write(msgspec.json.Encoder().encode_lines(objects))
         elif objects:
@@ -85,7 +85,7 @@ class JsonWriter:
             self._file.write(b"\n]\n" if self._has_rows else b"[]\n")
 
 
-def _json_value(value: Value) -> object:
+def _to_json_value(value: Value) -> object:
     if isinstance(value, bytes):
         return HEX_BLOB_PREFIX + value.hex()
     if isinstance(value, float) and math.isinf(value):

@@ -18,7 +18,7 @@ from raylite.policies.features.transfer import CloseTransfer, TransferReply, Tra
 from raylite.policies.query import Failure, Mode, Query, Statement, error_from_failure
 from raylite.router.query.router import Router
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 _CLOSE_TRANSFER_TIMEOUT_SECONDS: Final = 2.0
 _MAX_TRANSFER_RESTARTS: Final = 8
@@ -100,7 +100,7 @@ class TransferRequestSender:
     def __init__(self, router: Router, actor: str, stop: CancellationToken) -> None:
         self.router, self.actor, self.cancellation_token = router, actor, stop
 
-    async def send_read_only_request(self, request: TransferRequest, kind: type[T]) -> T:
+    async def send_read_only_request(self, request: TransferRequest, kind: type[ResultT]) -> ResultT:
         """Send a request that changes no data, and return the response.
 
         Raise `Unreachable` if no response of the type `kind` arrives.
@@ -126,8 +126,8 @@ class TransferRequestSender:
 
 
 async def run_transfer_with_restarts(
-    router: Router, database_id: str, stop: CancellationToken, transfer: Callable[[], Awaitable[T]]
-) -> T:
+    router: Router, database_id: str, stop: CancellationToken, transfer: Callable[[], Awaitable[ResultT]]
+) -> ResultT:
     """Run an export or import, and restart it if it is rejected or interrupted before it has applied anything.
 
     Between attempts, a `SELECT 1` waits until the primary is available. A transfer therefore survives the same moves,
@@ -191,7 +191,7 @@ async def _wait_for_first_task(running: set[asyncio.Task[None]]) -> set[asyncio.
     return waiting
 
 
-async def run_on_thread(work: Callable[[], T], stop: CancellationToken | None = None) -> T:
+async def run_on_thread(work: Callable[[], ResultT], stop: CancellationToken | None = None) -> ResultT:
     """Run a function on a thread, and return its result.
 
     If the caller is cancelled, this cancels `stop` and waits for the function, so that no work is left running. Pass no

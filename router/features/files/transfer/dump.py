@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import apsw
 import msgspec
 
-from raylite.actors.features.files.functions import add_file_functions
+from raylite.actors.features.files.functions import register_schema_sql_functions
 from raylite.actors.features.vectors.files import remove_vector_indexes
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.errors import translate_error
@@ -81,7 +81,7 @@ def dump_database(
     opened = apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READWRITE)
     connection = typed_connection(opened)
     try:
-        add_file_functions(opened)
+        register_schema_sql_functions(opened)
         connection.set_progress_handler(should_stop, _VM_STEPS_PER_PROGRESS_CALLBACK)
         indexes = remove_vector_indexes(connection) or []
         yield from _dump_statements(connection, selection)
@@ -252,10 +252,10 @@ def _insert_statements(connection: Connection, table: _Table, *, keeps_rowids: b
         for name in map(quote_identifier, names)
     )
     for row in connection.execute(f"SELECT {values} FROM {quote_identifier(table.name)} NOT INDEXED"):
-        yield f"{insert}{','.join(map(_selected_value_literal, row))});"
+        yield f"{insert}{','.join(map(_dumped_value_to_sql_literal, row))});"
 
 
-def _selected_value_literal(value: Value) -> str:
+def _dumped_value_to_sql_literal(value: Value) -> str:
     """Format a value that the dump's SELECT returned as an SQL literal.
 
     The dump selects text as bytes, and a blob as hexadecimal text.

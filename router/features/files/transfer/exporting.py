@@ -38,7 +38,7 @@ from raylite.router.features.files.transfer.local_files import ExportDestination
 from raylite.router.query.router import Router
 
 _PROGRESS_INTERVAL_BYTES: Final = 1 << 20
-_BUFFER_BYTES: Final = 1 << 20
+_FILE_BUFFER_BYTES: Final = 1 << 20
 
 
 class Exporter:
@@ -93,14 +93,14 @@ class Exporter:
         )
         for actor in await self._router.nearest_actors():
             try:
-                return actor, await self._fetch_from_peer(
+                return actor, await self._download_and_verify_snapshot(
                     TransferRequestSender(self._router, actor, self._cancellation_token), image
                 )
             except Unavailable as error:
                 last = error
         raise last
 
-    async def _fetch_from_peer(self, peer: TransferRequestSender, image: Path) -> str:
+    async def _download_and_verify_snapshot(self, peer: TransferRequestSender, image: Path) -> str:
         request = OpenExport(self._database_id, self._min_bookmark, self._cancellation_token.seconds_left)
         opened = await peer.send_read_only_request(request, TransferOpened)
         async with close_transfer_on_exit(peer, opened.transfer_id):
@@ -149,7 +149,7 @@ class Exporter:
         from raylite.router.features.files.transfer.dump import dump_database  # noqa: PLC0415 - it imports SQLite
 
         done = reported = 0
-        with translate_file_errors(text), text.open("xb", buffering=_BUFFER_BYTES) as file:
+        with translate_file_errors(text), text.open("xb", buffering=_FILE_BUFFER_BYTES) as file:
             statements = dump_database(
                 image, selection, lambda: self._cancellation_token.is_cancelled_or_expired
             )
@@ -174,7 +174,7 @@ class Exporter:
             open_gzip_writer(file) as packed,
         ):
             size = source.stat().st_size
-            while block := plain.read(_BUFFER_BYTES):
+            while block := plain.read(_FILE_BUFFER_BYTES):
                 self._cancellation_token.raise_if_cancelled_or_expired()
                 packed.write(block)
                 self._on_progress(Step("compressing", plain.tell(), size))

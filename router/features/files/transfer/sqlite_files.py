@@ -13,7 +13,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.features.feed.store import remove_feed
-from raylite.actors.features.files.functions import add_file_functions
+from raylite.actors.features.files.functions import register_schema_sql_functions
 from raylite.actors.features.files.sqlite_file import CORRUPT_FILE_ADVICE
 from raylite.actors.features.vectors.files import replace_indexes_with_rebuild_requests
 from raylite.actors.platform.stop import CancellationToken
@@ -76,7 +76,7 @@ def replace_vector_indexes_with_definitions(path: Path, stop: CancellationToken)
     connection = typed_connection(opened)
     try:
         connection.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
-        add_file_functions(opened)
+        register_schema_sql_functions(opened)
         if replace_indexes_with_rebuild_requests(connection):
             # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
             with temporary_path_beside(path) as compact:
@@ -105,7 +105,7 @@ def _rewrite_with_standard_pages(path: Path, target: Path, stop: CancellationTok
         source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
         source.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
         view = typed_connection(source)
-        add_file_functions(source)
+        register_schema_sql_functions(source)
         view.execute(f"PRAGMA page_size={PAGE_SIZE}")
         view.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))
     except apsw.InterruptError as error:

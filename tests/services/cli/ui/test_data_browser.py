@@ -24,7 +24,7 @@ def create(db, name, script):
 
 
 def everything(db, table):
-    return fetch_rows(db, table.rows())
+    return fetch_rows(db, table.matching_rows_sql())
 
 
 def test_sorting_and_paging_cover_the_whole_table(db):
@@ -55,7 +55,7 @@ def test_filters_distinguish_types_and_have_no_wildcards(db):
         ("=", "x'01FF'"): [b"\x01\xff"], ("=", str(BIG)): [BIG], ("≠", "1"): [None, "", *values[3:]],
     }  # fmt: skip
     for (operator, text), rows in expected.items():
-        assert fetch_rows(db, table.rows([RowFilter(table.columns[0], operator, text)])) == [
+        assert fetch_rows(db, table.matching_rows_sql([RowFilter(table.columns[0], operator, text)])) == [
             [one] for one in rows
         ]
 

@@ -90,7 +90,7 @@ def test_cluster_of_another_ray_version_is_refused(monkeypatch):
     metadata = {"ray_version": "2.1.0", "python_version": "3.9.1"}
     monkeypatch.setattr(nodes, "connect", lambda *_: check_version_info(metadata, "node"))
     with pytest.raises(UnsupportedVersion, match=r"Ray 2\.1\.0 on Python 3\.9\.1, but this process has Ray"):
-        system.start_ray("auto")
+        system.connect_or_start_ray("auto")
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_ray_connection_error_is_a_complete_message(
 
     monkeypatch.setattr(nodes, "connect", connect)
     with pytest.raises(Unreachable, match="HOST:PORT of the head node") as refused:
-        system.start_ray("auto")
+        system.connect_or_start_ray("auto")
     assert refused.value.summary == f"the Ray cluster at auto: could not connect: {quoted}"
 
 

@@ -183,7 +183,7 @@ def unreachable_head(tmp_path, monkeypatch):
     """A recorded process and its child, which listen nowhere, as after a change of IP address."""
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setattr(cluster, "start_head", _fail)
-    monkeypatch.setattr(system, "start_ray", _fail)
+    monkeypatch.setattr(system, "connect_or_start_ray", _fail)
     temporary = str(tmp_path / f"{cluster.RAY_TEMP_DIR_PREFIX}head")
     program = "import os, sys; os.fork() or print(os.getpid(), flush=True); sys.stdin.read()"
     command = [sys.executable, "-c", program, temporary]

@@ -59,7 +59,7 @@ def test_dashboard_of_an_embedded_node_sends_no_request(tmp_path, monkeypatch):
 
     monkeypatch.setattr(services, "start_ray_process", run)
     monkeypatch.setattr(nodes, "connect", start_dashboard)
-    system.start_ray("local")
+    system.connect_or_start_ray("local")
     assert runs.pop() == {"metadata": 0, "reports": 0, "argv": ["--port=1"]}
     assert list(tmp_path.iterdir()) == [script]
     start_dashboard()
@@ -89,8 +89,8 @@ def test_loopback_applies_only_while_the_embedded_node_starts(monkeypatch):
         seen.append((services.get_node_ip_address(), inherited))
 
     monkeypatch.setattr(nodes, "connect", observe)
-    system.start_ray("local")
-    system.start_ray("auto")
+    system.connect_or_start_ray("local")
+    system.connect_or_start_ray("auto")
     assert seen == [("127.0.0.1", "0"), (OUTWARD, None)]
 
 
@@ -111,7 +111,7 @@ def test_driver_connects_where_the_cluster_listens(monkeypatch, given, listening
     monkeypatch.setattr(
         nodes, "connect", lambda address, _: seen.append(ray_private.resolve_address(address))
     )
-    system.start_ray(given)
+    system.connect_or_start_ray(given)
     assert seen == [joined]
 
 

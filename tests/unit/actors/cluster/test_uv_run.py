@@ -25,16 +25,17 @@ def hook(monkeypatch):
 
 
 def test_hook_is_off_only_for_nodes_with_this_python(hook):
-    system.start_ray("local")
+    system.connect_or_start_ray("local")
     system.join(system.ClusterFile("auto", "", (), python_prefix=sys.prefix))
     system.join(system.ClusterFile("auto", "", (), python_prefix="/another/venv"))
-    system.start_ray("auto")
+    system.connect_or_start_ray("auto")
     assert hook == [False, False, True, True]
 
 
 def test_hook_is_off_for_commands(hook):
     group = RootCommandGroup(
-        examples=[], sections={"All": (click.Command("join", callback=lambda: system.start_ray("auto")),)}
+        examples=[],
+        sections={"All": (click.Command("join", callback=lambda: system.connect_or_start_ray("auto")),)},
     )
     group.main(["join"], standalone_mode=False)
     assert hook == [False]
@@ -42,5 +43,5 @@ def test_hook_is_off_for_commands(hook):
 
 def test_users_own_setting_is_kept(hook, monkeypatch):
     monkeypatch.setenv(SETTING, "1")
-    system.start_ray("local")
+    system.connect_or_start_ray("local")
     assert hook == [True]

@@ -53,7 +53,7 @@ def test_at_most_two_restore_checks_run_at_once():
     running, most = [], []
 
     async def drill():
-        async with pools.acquire_restore_check_slot():
+        async with pools.acquire_test_restore_slot():
             running.append(None)
             most.append(len(running))
             await asyncio.sleep(0.005)

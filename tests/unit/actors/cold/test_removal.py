@@ -39,8 +39,8 @@ from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import BookmarkError, Corrupt, NotAllowed
 from raylite.policies.limits import (
-    COLD_CLOCK_SKEW_SECONDS,
     COLD_RETENTION_SECONDS,
+    MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
     UNREFERENCED_OBJECT_GRACE_SECONDS,
 )
 from raylite.policies.regions import Regions
@@ -384,7 +384,10 @@ def test_nothing_goes_while_clocks_disagree_or_the_store_is_another_s(tmp_path: 
     async def case(world: World) -> None:
         await world.catalogue.delete(await world.make(OTHER), world.now_us())
         world.store.time += COLD_RETENTION_SECONDS
-        for world.off_seconds in (COLD_CLOCK_SKEW_SECONDS + 1, -COLD_CLOCK_SKEW_SECONDS - 1):
+        for world.off_seconds in (
+            MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS + 1,
+            -MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS - 1,
+        ):
             await world.look()
             assert "stay in cold storage until the wrong clock is corrected" in world.cold.last_error_message
         world.off_seconds = 0.0

@@ -34,8 +34,8 @@ from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
 from raylite.policies.limits import (
-    COLD_CLOCK_SKEW_SECONDS,
     COLD_RETENTION_SECONDS,
+    MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
     UNREFERENCED_OBJECT_GRACE_SECONDS,
 )
 
@@ -165,7 +165,9 @@ def test_an_archive_without_anything_is_swept_too() -> None:
     assert retention(MemoryStore()).delete_expired_history() == RetentionResult()
 
 
-@pytest.mark.parametrize("off", [COLD_CLOCK_SKEW_SECONDS + 1, -COLD_CLOCK_SKEW_SECONDS - 1])
+@pytest.mark.parametrize(
+    "off", [MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS + 1, -MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS - 1]
+)
 def test_nothing_goes_while_the_clocks_disagree(store: MemoryStore, off: float) -> None:
     store.settle()
     before = dict(store.objects)

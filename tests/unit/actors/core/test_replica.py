@@ -35,7 +35,7 @@ class File:
                 kept = self.positions().index(effect.position)
                 assert kept >= self.shown, "readers have seen that"
                 del self.chunks[kept:]
-            case core.Publish():
+            case core.PublishToReaders():
                 end = self.positions().index(effect.position)
                 assert end > self.shown, "shown twice"
                 assert self.chunks[end - 1].is_last_in_entry
@@ -43,7 +43,7 @@ class File:
             case core.ReplyToLeader():
                 if isinstance(effect.message, m.Appended):
                     assert effect.message.position in self.positions()
-            case core.Rebuild():
+            case core.RebuildReplica():
                 raise AssertionError(f"nobody asked for it: {effect.reason}")
 
 

@@ -69,7 +69,10 @@ def check(window: ChunkWindow, everything: list[Chunk]) -> None:
     assert [window.position_before(ordinal) for ordinal in inside] == [
         positions[ordinal] for ordinal in inside
     ]
-    assert list(window.run(window.first_ordinal, window.end_ordinal)) == everything[window.first_ordinal :]
+    assert (
+        list(window.chunks_in_range(window.first_ordinal, window.end_ordinal))
+        == everything[window.first_ordinal :]
+    )
     for ordinal in inside:
         ends = [
             end
@@ -77,4 +80,4 @@ def check(window: ChunkWindow, everything: list[Chunk]) -> None:
             if everything[end - 1].is_last_in_entry
         ]
         assert window.round_down_to_entry_end(ordinal) == (ends[-1] if ends else window.first_ordinal)
-        assert list(window.run(ordinal, window.end_ordinal)) == everything[ordinal:]
+        assert list(window.chunks_in_range(ordinal, window.end_ordinal)) == everything[ordinal:]

@@ -367,19 +367,19 @@ def test_a_journal_says_that_it_has_no_room_once_its_next_segment_cannot_be_rese
     while journal.has_space:
         journal.write(made[end : end + 1])
         journal.sync()
-        journal.prepare()
+        journal.preallocate_segment_if_needed()
         end += 1
     for record in made[end : end + 3]:  # what is under way is stored all the same
         journal.write([record])
     journal.sync()
     assert not journal.has_space
     disk.capacity = 1 << 20
-    journal.prepare()
+    journal.preallocate_segment_if_needed()
     assert journal.has_space
     for record in made[end + 3 :]:
         journal.write([record])
         journal.sync()
-        journal.prepare()
+        journal.preallocate_segment_if_needed()
         assert journal.has_space
 
 
@@ -391,9 +391,9 @@ def test_a_journal_that_refused_something_says_so_until_a_segment_is_reserved() 
         journal.write(entries("a", 1, size=30_000))
     for _ in range(2):
         assert not journal.has_space
-        journal.prepare()
+        journal.preallocate_segment_if_needed()
     disk.capacity = 1 << 20
-    journal.prepare()
+    journal.preallocate_segment_if_needed()
     assert journal.has_space
 
 
@@ -446,13 +446,13 @@ def test_a_segment_prepared_ahead_is_used() -> None:
     disk = Disk()
     journal = opened(disk)
     journal.write(begin("a"))
-    journal.prepare()
+    journal.preallocate_segment_if_needed()
     assert "spare" not in disk.list_directory(DIRECTORY)
     made = entries("a", 40)
     for record in made[:20]:
         journal.write([record])
-    journal.prepare()
-    journal.prepare()
+    journal.preallocate_segment_if_needed()
+    journal.preallocate_segment_if_needed()
     assert "spare" in disk.list_directory(DIRECTORY)
     allocations = disk.log.count("allocate")
     disk.capacity = 0
@@ -512,7 +512,7 @@ def test_a_real_journal_survives_a_start(tmp_path: Path) -> None:
     for record in entries("a", 40, size=4096):
         journal.write([record])
         journal.sync()
-        journal.prepare()
+        journal.preallocate_segment_if_needed()
     with pytest.raises(Unreachable):
         Journal.open(directory, OWNER, lock_seconds=0)
     journal.close()

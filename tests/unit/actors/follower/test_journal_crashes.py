@@ -79,7 +79,7 @@ class Life:
             if self.random.random() < 0.2:
                 with suppress(StorageFull):
                     self._discard(journal)
-            journal.prepare()
+            journal.preallocate_segment_if_needed()
 
     def _write(self, journal: Journal, batch: list[JournalRecord]) -> None:
         self.uncertain += batch  # before the write: it may be there even if that does not return

@@ -158,9 +158,9 @@ def test_pipe_is_ready_when_it_has_data_or_room():
 def test_closed_reader_is_noticed_without_a_write():
     reading, writing = os.pipe()
     with open(writing, "wb"):
-        assert not machine.current_machine.is_other_end_closed(writing)
+        assert not machine.current_machine.is_pipe_or_socket_peer_closed(writing)
         os.close(reading)
-        assert machine.current_machine.is_other_end_closed(writing)
+        assert machine.current_machine.is_pipe_or_socket_peer_closed(writing)
 
 
 def test_descriptor_is_recognized_where_it_is_no_link(monkeypatch, file):

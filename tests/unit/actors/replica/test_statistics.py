@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raylite.actors.core.replica import Publish
+from raylite.actors.core.replica import PublishToReaders
 from raylite.actors.replica import database
 from raylite.actors.replica.read_counter import ReadCounter
 from raylite.actors.service.responses import QueryResponder
@@ -90,7 +90,7 @@ def test_idle_replica_reports_no_lag(monkeypatch):
     monkeypatch.setattr(database, "wall_us", lambda: 7_000_000)
     shown = database.VisibleLogPositionTracker(initial_bookmark("id"))
     assert shown.recent_lag_ms is None
-    shown.advance(Publish(initial_bookmark("id"), 1_000_000))
+    shown.advance(PublishToReaders(initial_bookmark("id"), 1_000_000))
     assert shown.recent_lag_ms == 6000
     now[0] += limits.METRICS_SECONDS + 1
     assert (shown.recent_lag_ms, shown.lag_ms) == (0, 6000)

@@ -61,7 +61,7 @@ class Host:
         return read
 
     def occupy_long_read_connections(self) -> list[Read]:
-        return [self.submit(ENDLESS) for _ in range(limits.READ_CONNECTIONS)]
+        return [self.submit(ENDLESS) for _ in range(limits.MAX_CONCURRENT_SLOW_READS)]
 
     def wait_for_position_seen_by_reads(self, deadline: float) -> Bookmark:
         return initial_bookmark("0123456789abcdef")
@@ -180,7 +180,7 @@ def test_read_only_clients_have_their_own_queue_limit(path: Path, monkeypatch: p
     async def case(host: Host) -> None:
         for only_reads, running in (
             (True, limits.MAX_READER_PROCESSES),
-            (False, limits.READ_CONNECTIONS + 1),
+            (False, limits.MAX_CONCURRENT_SLOW_READS + 1),
         ):
             reads = [host.submit(ENDLESS, only_reads=only_reads) for _ in range(running + 3)]
             assert [one.is_finished for one in reads] == [False] * (running + 2) + [True]

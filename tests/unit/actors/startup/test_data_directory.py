@@ -14,7 +14,7 @@ from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, ParameterError, Unreachable
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import checked_retention
+from raylite.policies.system import retention_days_to_seconds
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 
@@ -86,10 +86,10 @@ def test_the_retention_stays_until_another_is_given(tmp_path: Path) -> None:
     assert [directory.update_retention_seconds(given) for given in (0, 90 * day, 0, 7 * day, 0)] == [
         30 * day, 90 * day, 90 * day, 7 * day, 7 * day,
     ]  # fmt: skip
-    assert checked_retention(7) == 7 * day
+    assert retention_days_to_seconds(7) == 7 * day
     for wrong in (0.5, -1, float("nan"), float("inf")):
         with pytest.raises(ParameterError):
-            checked_retention(wrong)
+            retention_days_to_seconds(wrong)
 
 
 def test_numbers_of_followers_only_rise(tmp_path: Path) -> None:

@@ -92,7 +92,7 @@ def test_strangers_are_dropped_at_once_whatever_they_send(run: Run, monkeypatch:
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
         bytes(64),
         b"\xff" * 64,
-        (limits.HANDSHAKE_FRAME_BYTES + 1).to_bytes(4, "big"),
+        (limits.MAX_HANDSHAKE_FRAME_BYTES + 1).to_bytes(4, "big"),
         b"\x00\x00\x00\x09\x01" + bytes(8),
         hello[:13] + b"\xc1" * (len(hello) - 13),
         hello + hello,

@@ -162,9 +162,9 @@ def test_random_bytes_are_split_as_the_obvious_parser_does(data: bytes, limit: i
     assert refused == violated
 
 
-@pytest.mark.parametrize("length", [0, 1, 8, limits.HANDSHAKE_FRAME_BYTES + 1, 2**31, 2**32 - 1])
+@pytest.mark.parametrize("length", [0, 1, 8, limits.MAX_HANDSHAKE_FRAME_BYTES + 1, 2**31, 2**32 - 1])
 def test_a_bad_length_is_refused_as_soon_as_it_is_there(length: int) -> None:
-    frames = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
+    frames = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
     frames.feed(length.to_bytes(4, "big"))
     with pytest.raises(ProtocolViolation, match="bytes"):
         frames.next_frame()

@@ -33,7 +33,7 @@ ENDPOINT = Endpoint("127.0.0.1", 4000, "follower:1", "enam")
 
 
 def frame(data: bytes) -> Frame:
-    frames = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
+    frames = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
     frames.feed(data)
     found = frames.next_frame()
     assert found is not None

@@ -16,7 +16,7 @@ from raylite.policies.placement.storage_nodes import (
     nodes_for_new_followers,
     nodes_for_starting_actors,
     ranked_node_groups,
-    updated_node_goal,
+    updated_storage_node_goal,
     usable_nodes,
 )
 from raylite.policies.regions import Regions
@@ -83,7 +83,7 @@ def test_five_nodes_are_spread_over_zones_and_every_region_gets_one():
     spread = [node(f"{region}{number}", region) for region in "abcdefg" for number in range(2)]
     taken = nodes_for_new_followers(spread, (), growth=ALL_USEFUL_NODES)
     assert [one.region for one in taken] == list("abcdefg")
-    assert updated_node_goal(spread, ids(taken)).count == 7
+    assert updated_storage_node_goal(spread, ids(taken)).count == 7
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_followers_on_spot_nodes_become_members_last():
 
 
 def report(nodes, storage, actors=None):
-    return describe_nodes(nodes, storage, actors or {}, updated_node_goal(nodes, storage))
+    return describe_nodes(nodes, storage, actors or {}, updated_storage_node_goal(nodes, storage))
 
 
 def test_report_gives_a_reason_for_each_node_and_warns():

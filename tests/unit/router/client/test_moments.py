@@ -50,7 +50,7 @@ def test_time_is_understood(given, monkeypatch):
 )
 def test_ambiguous_time_is_refused(given):
     with pytest.raises(ParameterError, match="neither a bookmark nor a valid time"):
-        moments.time_us(given)
+        moments.parse_time_us(given)
 
 
 def test_white_space_around_a_bookmark_is_ignored():

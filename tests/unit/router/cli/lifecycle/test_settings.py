@@ -79,7 +79,7 @@ def test_placement_option_is_a_setting(up, monkeypatch):
 
 
 def test_running_system_refuses_a_different_value(up, monkeypatch):
-    monkeypatch.setattr(cluster, "running", lambda _: system.ClusterFile("nowhere", "", (1,)))
+    monkeypatch.setattr(cluster, "find_running_cluster", lambda _: system.ClusterFile("nowhere", "", (1,)))
     monkeypatch.setattr(system, "join", lambda _: None)
     monkeypatch.setattr(system, "disconnect_from_ray", lambda: None)
     monkeypatch.setattr(
@@ -102,7 +102,7 @@ def test_running_system_refuses_a_different_value(up, monkeypatch):
 )
 def test_running_system_refuses_an_option_that_it_would_ignore(up, monkeypatch, option, same, different):
     running = Settings("id", "", b"", Regions(), virtual=("enam", "weur"), hibernate_seconds=15)
-    monkeypatch.setattr(cluster, "running", lambda _: system.ClusterFile("nowhere", "", (1,)))
+    monkeypatch.setattr(cluster, "find_running_cluster", lambda _: system.ClusterFile("nowhere", "", (1,)))
     monkeypatch.setattr(system, "join", lambda _: None)
     monkeypatch.setattr(system, "disconnect_from_ray", lambda: None)
     monkeypatch.setattr(system, "running_system_settings", lambda: running)

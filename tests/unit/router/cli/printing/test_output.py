@@ -14,7 +14,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli import session
-from raylite.router.cli.printing.output import print_error, print_fields, print_names, print_note, table
+from raylite.router.cli.printing.output import print_error, print_fields, print_names, print_note, print_table
 from raylite.router.cli.printing.progress import reserve_stdout_for_results
 from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP
 from raylite.router.cli.session import SystemStatus
@@ -98,7 +98,7 @@ def test_what_ray_prints_meanwhile_is_not_among_what_a_command_prints(
 def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureFixture[str]) -> None:
     text = "[draft] :smile: see [/etc/hosts]"
     with reserve_stdout_for_results():
-        table([{"[bold]title": text}], as_json=False)
+        print_table([{"[bold]title": text}], as_json=False)
         print_fields({"path": text}, as_json=False)
     print_error(StatementError(text))
     printed = capsys.readouterr()
@@ -116,7 +116,7 @@ def test_client_sql_cannot_control_the_terminal(capsys: pytest.CaptureFixture[st
 def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]) -> None:
     text = "a\x1b[2J\r\x07\x9bz"
     with reserve_stdout_for_results():
-        table([{text: text}], as_json=False)
+        print_table([{text: text}], as_json=False)
         print_fields({"path": text}, as_json=False)
         print_names("applied", [text], as_json=False)
         print_query_insights([QueryInsight(runs=1, scans=(text,), index=text)], as_json=False)
