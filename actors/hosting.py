@@ -17,11 +17,11 @@ from raylite.policies.config import Config
 class ProcessContext:
     """The threads, child processes and budgets that all primaries and replicas of one process share.
 
-    A host hands the same object to all its primaries and replicas. A dedicated actor creates its own.
+    A host actor hands the same object to all its primaries and replicas. A dedicated actor creates its own.
 
     Attributes:
-        host: The host, or None in a dedicated actor.
-        sql_resources: The threads, memory, admission and child processes for SQL.
+        host: The host actor, or None in a dedicated actor.
+        sql_resources: The threads, memory, admission control and child processes for SQL.
         function_process_pool: The processes that run the functions of `Database.call`.
         live_query_cpu_budget: The limit on the CPU time of live queries.
     """
@@ -45,13 +45,16 @@ class ProcessContext:
 
     @classmethod
     def for_host(cls, host: ActorService) -> ProcessContext:
-        """Create the context that the guests of a host share."""
+        """Create the context that all primaries and replicas in a host actor share."""
         config = host.settings.config
         resources = SqlResources.for_host(host.name, config, host.environment.crash)
         return cls(host, resources, FunctionProcessPool(config, limits.CALL_PROCESSES))
 
     async def stop_unless_shared(self) -> None:
-        """Stop the threads and child processes, unless a host shares them. Call this after the database has closed."""
+        """Stop the threads and child processes, unless they belong to a host actor, whose databases share them.
+
+        Call this after the database has closed.
+        """
         if self.host is None:
             await self.stop()
 

@@ -41,7 +41,7 @@ STATE_TRANSITIONS: Final = {
 
 
 class Fork(msgspec.Struct, frozen=True):
-    """The source of a forked database: the parent's name at the fork, and the copied state's bookmark and time."""
+    """The origin of a forked database: its parent's name at the time, and the bookmark and time of the copy."""
 
     parent: str
     bookmark: str
@@ -49,7 +49,7 @@ class Fork(msgspec.Struct, frozen=True):
 
 
 class ActorPlacement(msgspec.Struct, frozen=True):
-    """Where a primary or replica runs. `host` is its shared host's name, or "" for a dedicated actor."""
+    """Where a primary or replica runs. `host` names its host actor, or is "" if it has its own Ray actor."""
 
     actor: str
     region: str
@@ -103,14 +103,14 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
 
     @property
     def primary_host(self) -> str:
-        """The shared host that runs the primary, or "" if the primary has its own actor or is not running."""
+        """The name of the host actor that runs the primary, or "" if it has its own Ray actor or is not running."""
         return self.hosts_by_actor.get(primary_name(self.name), "")
 
     @property
     def hosts_of_expected_actors(self) -> dict[str, str]:
-        """The primary and replicas that should be running, primary first, each with the name of its shared host.
+        """A map from the name of each primary or replica that should be running to the name of its host actor.
 
-        The keys are actor names. The host is "" for a primary or replica that has its own Ray actor.
+        The primary comes first. The value is "" for a primary or replica that has its own Ray actor.
         """
         if self.state is not DatabaseState.ACTIVE:
             return {}
@@ -129,11 +129,10 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         )
 
     def with_hosts(self, hosts: Mapping[str, str]) -> DatabaseEntry:
-        """Return a copy of this catalogue entry that assigns its actors to shared hosts.
+        """Return a copy of this catalogue entry that assigns its primary and replicas to host actors.
 
-        `hosts` is keyed by actor name.
-
-        If the primary has a host, the replicas without a host start on demand.
+        `hosts` maps the name of a primary or replica to the name of its host actor. If the primary is in
+        `hosts`, each replica that is not starts only when a session first reads in its region.
         """
         primary = primary_name(self.name)
         if primary not in hosts:

@@ -141,7 +141,9 @@ DEFAULT_CONFIG = Config()
 
 
 def checked_overrides(given: Mapping[str, float | str] | Config | None) -> dict[str, float | str]:
-    """Return the settings that `given` sets, each checked on its own. A `Config` sets all of them.
+    """Validate each setting in `given` separately, and return the values by setting name.
+
+    If `given` is a `Config`, the result has every setting.
 
     Raises:
         ParameterError: A name is unknown, or a value is outside its range.
@@ -173,7 +175,10 @@ def changed_settings(config: Config) -> dict[str, float | str]:
 
 
 def extra_takeover_seconds(config: Config) -> float:
-    """Return how much longer than by default a new primary may wait for its predecessor's lease to expire."""
+    """Return the seconds by which the configured leader lease exceeds the default one.
+
+    A new primary may have to wait that much longer for its predecessor's lease to expire.
+    """
     return config.lease_seconds - DEFAULT_CONFIG.lease_seconds
 
 

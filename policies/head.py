@@ -31,7 +31,10 @@ class HeadStatus(msgspec.Struct, frozen=True):
 
 
 def head_status(gcs_storage: str, head_actors: list[str], worker_seconds: list[int]) -> HeadStatus:
-    """Build a `HeadStatus`. `worker_seconds` has the reconnect timeout of each worker that runs an actor."""
+    """Return a `HeadStatus`, which says what happens to raylite's actors if Ray's head node fails.
+
+    `worker_seconds` has the GCS reconnect timeout of each worker node that runs an actor.
+    """
     is_persistent = gcs_storage not in ("", "memory")
     return HeadStatus(gcs_storage, is_persistent, min(worker_seconds, default=0), tuple(sorted(head_actors)))
 

@@ -24,7 +24,7 @@ GuestConfig = PrimaryConfig | ReplicaConfig
 
 
 class PlacementMode(enum.StrEnum):
-    """Whether a database runs in its own Ray actors (DEDICATED) or in hosts with other databases (SHARED).
+    """Whether a database has its own Ray actors (DEDICATED), or shares host actors with others (SHARED).
 
     AUTO lets raylite choose, and move the database as its load changes.
     """
@@ -65,17 +65,19 @@ class HostAssignments(msgspec.Struct, frozen=True):
 
 
 class HostReport(msgspec.Struct, frozen=True):
-    """A shared host's report of its capacity, load and problems to the registry. Guests are given by name.
+    """A host actor's report to the registry on its capacity, load and problems.
+
+    A guest is a primary or replica that runs in the host actor. Guests are identified by actor name.
 
     Attributes:
-        capacity: The number of guests that fit in the host's budgets.
-        full_list_request_id: Not 0 if the host needs a complete list of its guests, because it is new or a guest has
-            failed.
-        stuck_actors: Guests with a thread that cannot be stopped. Only the end of the host's process frees their
-            resources.
+        capacity: The number of guests for which the host actor has resources.
+        full_list_request_id: Not 0 if the host actor needs a complete list of its guests, because it is new
+            or a guest has failed.
+        stuck_actors: Guests with a thread that cannot be stopped. Only the end of the host process frees
+            their resources.
         idle_actors: The guests that have been idle longest, with their idle time in seconds, longest first.
         busy_actors: The busiest guests, with their queries per second, busiest first.
-        unresponsive_followers: The followers that do not respond to this host.
+        unresponsive_followers: The followers that do not respond to this host actor.
     """
 
     capacity: int
@@ -87,11 +89,10 @@ class HostReport(msgspec.Struct, frozen=True):
 
 
 class GuestBookmarks(msgspec.Struct, frozen=True):
-    """The bookmarks of a shared host's primaries and replicas (its guests) that changed since a given version.
+    """The bookmarks of a host actor's primaries and replicas that have changed since the caller's last poll.
 
-    The bookmark of a closed guest is "".
-
-    A version is meaningful only together with its `source_process`, which identifies the host's process.
+    The bookmark of a closed primary or replica is "". The caller passes `version` and `source_process` to
+    its next poll. A version is meaningful only to the host process that `source_process` identifies.
     """
 
     source_process: str
@@ -100,7 +101,7 @@ class GuestBookmarks(msgspec.Struct, frozen=True):
 
 
 class GuestMissing(msgspec.Struct, frozen=True):
-    """A host's response to a call for a primary or replica that it does not run."""
+    """A host actor's response to a call that is addressed to a primary or replica which it does not run."""
 
 
 def registry_epoch_of(version: int) -> int:
@@ -121,5 +122,5 @@ def guest_name(config: GuestConfig) -> str:
 
 
 def is_primary_or_replica(actor: str) -> bool:
-    """Return whether the actor is a primary or replica, the two roles that can run inside a host."""
+    """Return whether the actor is a primary or replica, the two roles that can run inside a host actor."""
     return actor.startswith(("primary:", "replica:"))

@@ -528,7 +528,7 @@ MAX_HANDSHAKE_FRAME_BYTES = 4096
 HANDSHAKE_TIMEOUT_SECONDS = 5.0
 """Time that a new connection has to complete its handshake."""
 MAX_PENDING_HANDSHAKES = 128
-"""Maximum number of a server's connections that are still in the handshake. Further connections are closed at once."""
+"""Maximum number of a server's connections that are still in the handshake. One more closes the oldest."""
 MAX_REQUESTS_PER_CONNECTION = 8192
 """Maximum number of requests in flight in one direction of a connection."""
 WRITE_BUFFER_BYTES = 1 << 20

@@ -11,7 +11,7 @@ import msgspec
 
 
 class Member(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """A follower as a member of one database: its actor name, and the incarnation id that it chose when it joined."""
+    """A follower in a database's Raft membership: its actor name, and the incarnation id it chose on joining."""
 
     follower: str
     incarnation: str
@@ -43,7 +43,7 @@ def majority(size: int) -> int:
 
 
 def is_quorum(members: Members, agreeing: Iterable[Member]) -> bool:
-    """Return whether `agreeing` contains a majority of every set of members."""
+    """Return whether `agreeing` has a majority of the current members and, in joint consensus, the new ones."""
     chosen = set(agreeing)
     return all(len(chosen.intersection(part)) >= majority(len(part)) for part in members.voting_sets)
 

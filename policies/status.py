@@ -55,7 +55,7 @@ class StatementTotals(msgspec.Struct):
 class QueryInFlight(msgspec.Struct, frozen=True):
     """A query that an actor has received and not yet answered.
 
-    `seconds` is its age, and `query_id` is `Query.number`.
+    `seconds` is its age. `query_id` is the number by which `raylite queries` shows it (`Query.number`).
     """
 
     query_id: int
@@ -125,7 +125,8 @@ class ActorStatus(msgspec.Struct, frozen=True):
 def with_zero_lag_if_caught_up(statuses: Iterable[ActorStatus]) -> tuple[ActorStatus, ...]:
     """Return the statuses with a lag of 0 for each replica that has reached its primary's bookmark.
 
-    A replica knows only how late its newest entry was, and cannot know whether that entry is the primary's newest.
+    A replica reports the delay of its newest log entry as its lag, because it cannot know whether the
+    primary has a newer entry.
     """
     found = tuple(statuses)
     newest = {
@@ -179,16 +180,18 @@ def _count_with_noun(number: int, noun: str) -> str:
 
 
 class SystemOverview(msgspec.Struct, frozen=True):
-    """The registry's summary of a system: its actors, its fault tolerance and its drains.
+    """The registry's summary of a system: its actors, its fault tolerance and the nodes being drained.
 
     Attributes:
-        actors: The names of all actors that should run. A host stands for its guests.
-        tolerated_node_losses: The number of arbitrary nodes that can be lost without losing an acknowledged write or
-            any database's quorum.
-        hibernating_database_count: The number of hibernating databases. Their members are taken from the catalogue.
-        followers_share_nodes: Whether some database's followers share a node although less used nodes could replace
-            them. See `placement.followers.crowded`.
-        hosted_database_count: The number of awake databases whose primaries run in hosts.
+        actors: The names of all actors that should run. A host actor is listed in place of the primaries
+            and replicas that it runs.
+        tolerated_node_losses: The number of arbitrary nodes that can be lost without losing an acknowledged
+            write or any database's quorum.
+        hibernating_database_count: The number of hibernating databases. Their members are taken from the
+            catalogue.
+        followers_share_nodes: Whether some database's followers share a node although less used nodes could
+            replace them. See `followers_sharing_nodes`.
+        hosted_database_count: The number of awake databases whose primaries run in host actors.
         drains: The nodes that raylite is leaving.
     """
 

@@ -92,11 +92,12 @@ class FollowerLocation(msgspec.Struct, frozen=True):
 
 
 class StorageNodeGoal(msgspec.Struct, frozen=True):
-    """The number and kind of nodes on which a running system keeps followers. Losing a node does not change them.
+    """The number and kind of nodes on which a system should run followers. Losing a node does not lower it.
 
     Attributes:
-        count: The number of storage nodes to keep.
-        labelled: Whether a node has had `STORAGE_NODE_LABEL` set to `true`. Only such nodes are taken then.
+        count: The number of nodes that should run a follower.
+        labelled: Whether any node has had `STORAGE_NODE_LABEL` set to `true`. If so, only nodes with that
+            label get new followers.
     """
 
     count: int = 0
@@ -154,9 +155,9 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 def checked_hibernate_seconds(seconds: float) -> float:
-    """Validate and return the idle seconds after which a database hibernates: 0, or at least 1.
+    """Validate and return the idle time, in seconds, after which a database hibernates.
 
-    Raises `ParameterError`.
+    Raises `ParameterError` unless it is 0, which disables hibernation, or a finite number of at least 1.
     """
     if seconds == 0 or 1 <= seconds < float("inf"):
         return seconds
@@ -169,9 +170,7 @@ def checked_hibernate_seconds(seconds: float) -> float:
 def retention_days_to_seconds(days: float) -> float:
     """Validate the number of days of history to keep for time travel, and return it in seconds.
 
-    0 means keep the previous setting.
-
-    Raises `ParameterError`.
+    Raises `ParameterError` unless `days` is from 1 to 36,500, or 0, which keeps the previous setting.
     """
     least, most = limits.UNREFERENCED_OBJECT_GRACE_SECONDS / _DAY_SECONDS, 36_500
     if days == 0 or least <= days <= most:

@@ -62,7 +62,7 @@ def open_local_replica(directory: Path, config: Config) -> ReplicaReader | None:
 
 
 def close_dead_replicas() -> None:
-    """Close the files of the replicas that have stopped, which frees their disk space."""
+    """Close the files of stopped replicas that this client opened for in-process reads, to free disk space."""
     if _IN_PROCESS_READER_MODULE in sys.modules:
         from raylite.actors.replica.in_process import InProcessReplica
 

@@ -71,7 +71,10 @@ class RayActorEnvironment:
         log.start_logging(folder, actor)
 
     def request_exit(self) -> None:
-        """End this actor without a restart. Ray accepts such an exit only inside one of the actor's own calls."""
+        """Send this actor a Ray call that makes it exit without a restart.
+
+        Ray accepts such an exit only inside one of the actor's own calls.
+        """
         ray.get_runtime_context().current_actor.leave.remote()
 
     def exit(self) -> None:

@@ -24,7 +24,7 @@ RELEASE_WITHOUT_VERSION_CHECK: Final = "raylite 0.1.0"
 
 
 def check_cluster_version(found: str) -> None:
-    """Raise `UnsupportedVersion` unless the running system has this process's version."""
+    """Raise `UnsupportedVersion` unless the cluster runs the same version of raylite as this process."""
     if found != VERSION:
         raise UnsupportedVersion(
             "the running cluster",

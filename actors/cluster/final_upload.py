@@ -78,8 +78,9 @@ class UploadReport(msgspec.Struct, frozen=True):
 
 
 def upload_in_subprocess(cluster: ClusterFile, *, closing: bool) -> UploadReport:
-    """Upload the writes of every awake database and of the catalogue to cold storage, within
-    `UPLOAD_SUBPROCESS_TIMEOUT_SECONDS`.
+    """Have a child process flush the catalogue and all databases that are not hibernating to cold storage.
+
+    The child process has `UPLOAD_SUBPROCESS_TIMEOUT_SECONDS` to finish. Return how the upload ended.
 
     Args:
         cluster: How to join the cluster.
@@ -152,15 +153,15 @@ def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadRe
 async def upload_awake_databases(
     call: ActorCall, registry_id: str, primaries: Sequence[str], hosts: Sequence[str] = (), *, closing: bool
 ) -> UploadReport:
-    """Have the primaries of all awake databases and of the catalogue upload their writes to cold storage.
+    """Upload the writes of the catalogue and of all awake (not hibernating) databases to cold storage.
 
     With `closing`, then quiesce each primary, which uploads the writes that it has accepted meanwhile.
 
     Args:
         call: Calls an actor.
         registry_id: The id of the catalogue's database.
-        primaries: The dedicated actors to flush even if the registry cannot list the awake databases.
-        hosts: The hosts whose guests to flush in that case too.
+        primaries: The primary actors to flush even if the registry cannot list the awake databases.
+        hosts: The host actors whose hosted primaries to flush in that case too.
         closing: Whether the cluster is stopped next, so that primaries must stop accepting queries.
     """
 

@@ -69,7 +69,7 @@ class RayCluster:
         host: str = "",
         seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> ActorT:
-        """Return a typed proxy for an actor, or for a primary or replica that runs in `host`."""
+        """Return a typed proxy for an actor, or for a primary or replica inside the host actor `host`."""
         return make_actor_proxy(kind, route_calls_through_host(self._call_actor, host), name, seconds)
 
     async def start_host(
@@ -206,7 +206,11 @@ class RayCluster:
         return await run_head_request(list_actor_names, "gateway:")
 
     async def move_gateway(self, name: str, node: str) -> None:
-        """Drain and kill an HTTP gateway, after it has started a replacement on `node` if one is needed."""
+        """Have an HTTP gateway finish its requests and start a replacement on `node`, then kill it.
+
+        No replacement starts if the gateway listens on loopback, or if a node that is not draining already
+        has a gateway on the same port.
+        """
         with contextlib.suppress(Error):  # a gateway that does not respond must go too
             await self._call_actor(
                 name,

@@ -354,7 +354,7 @@ def _update_registry_start_args(**changes: object) -> None:
 def load_registry_start_args() -> RegistryStartArguments | None:
     """Return the registry actor's start arguments from the GCS, or None if none are stored.
 
-    Raise `UnsupportedVersion` if another version of raylite stored it.
+    Raise `UnsupportedVersion` if another version of raylite stored them.
     """
     found = ray_private.kv_get(_REGISTRY_START_ARGS_GCS_KEY)
     if not found:
@@ -373,7 +373,10 @@ def version_mismatched_nodes() -> list[str]:
 
 
 def _check_node_version(node: str, version: str) -> None:
-    """Record whether a node is compatible, and raise `UnsupportedVersion` if it is not."""
+    """Raise `UnsupportedVersion` if a node's version of raylite differs from this process's.
+
+    A mismatch is recorded in the GCS, and a match removes that record.
+    """
     key = _INCOMPATIBLE_NODE_KEY_PREFIX + node.encode()
     if version != compatibility.VERSION:
         ray_private.kv_put(key, version.encode())

@@ -68,7 +68,7 @@ def kill_actor_by_name(actor: str) -> None:
 
 
 def wait_for_results(calls: Sequence[Any], what: str) -> list[Any]:
-    """Return the results of Ray calls. Raise `Unreachable` if they take longer than an actor's start may take."""
+    """Return the results of Ray calls. Raise `Unreachable` after `PROCESS_START_TIMEOUT_SECONDS`."""
     try:
         return list(ray.get(list(calls), timeout=limits.PROCESS_START_TIMEOUT_SECONDS))
     except GetTimeoutError as error:
@@ -81,7 +81,7 @@ def wait_for_results(calls: Sequence[Any], what: str) -> list[Any]:
 
 
 def gather_successful_call_results(calls: Sequence[Any]) -> list[Any]:
-    """Return the results of those Ray calls that succeed within the time for an actor's start. Never raises."""
+    """Return the results of the Ray calls that succeed within `PROCESS_START_TIMEOUT_SECONDS`. Never raises."""
     done, _ = ray.wait(list(calls), num_returns=len(calls), timeout=limits.PROCESS_START_TIMEOUT_SECONDS)
     found: list[Any] = []
     for one in done:
@@ -91,7 +91,12 @@ def gather_successful_call_results(calls: Sequence[Any]) -> list[Any]:
 
 
 async def send_request(actor: str, payload: Payload, seconds: float) -> Payload | None:
-    """Send a request as a Ray call. Raise `Unreachable` if it was not sent, or `NoReply` if it may have been."""
+    """Send a request to the named actor as a Ray call. Return its reply, or None if the reply is empty.
+
+    Raises:
+        Unreachable: The request was not sent.
+        NoReply: The request may have been sent, but no reply arrived.
+    """
     if (handle := handle_cache.cache.get(actor)) is None:
         try:
             async with asyncio.timeout(seconds):

@@ -36,9 +36,10 @@ _registry_hang_check_tasks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], as
 async def call_process(
     actor: str, method: str, *arguments: object, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
 ) -> Any:
-    """Call a method of a named actor that has its own process. Raise the method's `Error`, or `Unreachable`.
+    """Call a method of a named actor that has its own process, and return the result.
 
-    The method may have run when the call raises `Unreachable`. A registry that hangs is replaced meanwhile.
+    Raise the method's own `Error`, or `Unreachable` if the call fails or times out. The method may have
+    run even then. A call to the registry actor also replaces that actor if it hangs.
     """
     try:
         async with asyncio.timeout(seconds):

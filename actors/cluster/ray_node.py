@@ -90,7 +90,10 @@ def is_loopback_alias(address: str) -> bool:
 
 
 def _without_usage_stats(command: list[str]) -> list[str]:
-    """Run the dashboard through `ray_dashboard.py`. Ray starts that process even with `include_dashboard=False`."""
+    """Return the command of Ray's dashboard, changed so that `ray_dashboard.py` disables usage statistics.
+
+    Ray starts the dashboard process even with `include_dashboard=False`.
+    """
     script = next(index for index, part in enumerate(command) if part.endswith("dashboard.py"))
     launcher = str(Path(__file__).with_name("ray_dashboard.py"))
     # -P keeps the launcher's folder off sys.path, where its modules could shadow others.

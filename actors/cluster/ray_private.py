@@ -101,7 +101,10 @@ def is_known_alive(handle: Any) -> bool:
 
 
 def is_known_dead(handle: Any) -> bool:
-    """Return whether Ray has told this process that the actor is dead. Ray does so only after a first call."""
+    """Return whether Ray has told this process that the actor is dead.
+
+    Ray reports an actor's death only to a process that has called the actor.
+    """
     return bool(
         handle._get_local_state()
         == _import_private_ray_module("ray.core.generated.gcs_pb2").ActorTableData.DEAD

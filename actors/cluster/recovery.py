@@ -26,13 +26,13 @@ from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
 def begin_system_recovery(
     directory: DataDirectory, address: str, disks: Iterable[DirectoryContents]
 ) -> SystemRecord:
-    """Begin a recovery from the cold storage at `address`: store and return the new system's `SystemRecord`.
+    """Begin to recover a system from the cold storage at `address`. Store and return its `SystemRecord`.
 
-    A record that an earlier attempt left here or in `disks` is reused. After an error, nothing was changed. The
-    store's errors propagate.
+    A record that an earlier attempt left in `directory` or `disks` is reused. After an error, nothing was
+    changed. The store's errors propagate.
 
     Raises:
-        NotAllowed: A data directory has any other file of a system.
+        NotAllowed: A data directory has files of a raylite system other than the one being recovered.
         Corrupt: The store has no catalogue.
     """
     held = (directory.read_contents(), *disks)

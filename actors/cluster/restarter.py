@@ -269,9 +269,10 @@ class Restarter:
             self._on_restart(name, cause, message)
 
     def _start_from_recipe(self, name: str, recipe: bytes) -> Any:
-        """Start an actor from its pickled class, options and arguments (its recipe). Return its handle, or None.
+        """Start an actor from its pickled `ActorStartRecipe`. Return its handle, or None if none was started.
 
-        A recipe that does not work here, such as a gateway's on a node without its packages, is logged and given up.
+        If the recipe does not work here, as a gateway's does not on a node without its packages, the error is
+        logged and the actor is not restarted.
         """
         try:
             return start_restartable_actor(cast("ActorStartRecipe", cloudpickle.loads(recipe)), self._backend)

@@ -57,22 +57,24 @@ def assign_followers_to_nodes(
     goal: StorageNodeGoal = DEFAULT_STORAGE_NODE_GOAL,
     growth: ExtraFollowerNodeRequest = ALL_USEFUL_NODES,
 ) -> tuple[FollowerLocation, ...]:
-    """Assign followers to nodes: one for each existing journal, one on each added node, and at least five in all.
+    """Choose and return the node of each follower.
 
-    A known follower whose journal is on none of these disks stays where it was started, if that node is in `disks`.
-    Otherwise it is not placed, and its number is not used again.
+    There is a follower for each journal (a follower's log files) found on disk, one on each added storage
+    node, and at least five in all. A known follower whose journal was not found stays where it was started,
+    if that node is in `disks`. Otherwise it gets no node, and its number is not used again.
 
     Args:
         nodes: All live nodes.
-        disks: The disks that can be used.
+        disks: The contents of the usable data directories, by node id.
         known: Where the followers were before.
         virtual: The simulated regions, which share one node.
-        spare: Whether to make up for followers that are not placed. Otherwise they count, since they may return.
+        spare: Whether to add new followers for those that get no node. Otherwise those count towards the
+            five, since they may return.
         goal: The number and kind of storage nodes to keep.
         growth: A request for more storage nodes than `goal` asks for.
 
     Raises:
-        Corrupt: Two disks have the journal of one follower, and it is not known which of them the follower uses.
+        Corrupt: Two disks have the journal of one follower, and it is not known which of them it uses.
     """
     before, alive = tuple(known), {node.id for node in nodes}
     unavailable = alive - disks.keys()
@@ -150,7 +152,7 @@ def scan_disks_at_startup(
 def exclude_disks_of_other_systems(
     disks: DirectoryContentsByNode, record: SystemRecord
 ) -> tuple[DirectoryContentsByNode, tuple[str, ...]]:
-    """Return the data directories that are empty or belong to this system, and a problem for each of the others."""
+    """Return the data directories that are empty or belong to this system, and a message per excluded one."""
     ours: dict[str, DirectoryContents] = {}
     problems: list[str] = []
     for node, contents in disks.items():
@@ -167,7 +169,7 @@ def exclude_disks_of_other_systems(
 
 
 def next_follower_number(disks: DirectoryContentsByNode, known: Iterable[FollowerLocation]) -> int:
-    """Return the lowest number above those of all current and former followers."""
+    """Return the number for a new follower: one above the highest that any follower has ever had."""
     used = [contents.next_follower_number - 1 for contents in disks.values()]
     used += [journal.follower_number for contents in disks.values() for journal in contents.journals]
     for contents in disks.values():
@@ -180,10 +182,10 @@ def next_follower_number(disks: DirectoryContentsByNode, known: Iterable[Followe
 def _choose_node_for_each_journal(
     disks: DirectoryContentsByNode, before: Mapping[str, str], usable: Collection[str]
 ) -> dict[int, str]:
-    """Return the node of each journal, by follower number.
+    """Choose a node for each follower whose journal was found on disk. Return node ids by follower number.
 
-    Several nodes of one machine may share a directory. A journal then stays with its previous node, or else goes to the
-    node with the fewest followers.
+    Several nodes of one machine may share a directory. A journal then stays with its previous node, or else
+    goes to the node with the fewest followers.
     """
     homes: dict[int, str] = {}
     twice = {error.where: error for error in duplicate_journal_errors(disks)}

@@ -175,7 +175,10 @@ def check_not_ray_client(address: str = "") -> None:
 
 
 def connect_or_start_ray(address: str) -> None:
-    """Connect to the Ray cluster at `address`, or start a node if the address is "local". Raises `Unreachable`."""
+    """Connect to the Ray cluster at `address`, or start a node if the address is "local".
+
+    Raise `Unreachable` if the connection fails or the node does not start.
+    """
     check_not_ray_client(address)
     for name, value in RAY_NODE_ENVIRONMENT_VARIABLES.items():
         os.environ.setdefault(name, value)
@@ -244,7 +247,10 @@ def _first_line_of_error(error: Exception) -> str:
 
 
 def join(cluster: ClusterFile) -> None:
-    """Connect this process to the Ray cluster that a `cluster.json` describes, with its token. Raises `Unreachable`."""
+    """Connect this process to the Ray cluster that a `cluster.json` describes, using that file's token.
+
+    Raise `Unreachable` if the connection fails.
+    """
     if cluster.token:
         os.environ["RAY_AUTH_MODE"] = "token"
         os.environ["RAY_AUTH_TOKEN"] = cluster.token

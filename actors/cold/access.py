@@ -102,7 +102,10 @@ class RevocableArchiveAccess:
 
 
 class ArchiveWorker:
-    """Runs one kind of blocking archive job for one database. It implements `UploadEnvironment`."""
+    """Runs one database's blocking cold storage jobs of one kind, such as uploads, on threads.
+
+    Implements `UploadEnvironment`.
+    """
 
     def __init__(self, access: RevocableArchiveAccess, executor: Executor) -> None:
         self._archive_access, self._executor = access, executor

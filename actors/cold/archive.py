@@ -51,7 +51,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
     first_segment_after_gap: str = ""
 
     def check_no_gap(self) -> None:
-        """Raise `Corrupt` if the log has a gap, which hides the database's newest state."""
+        """Raise `Corrupt` if part of the archived log is missing, so that the newest state cannot be restored."""
         if self.first_segment_after_gap:
             raise Corrupt(
                 "cold storage",

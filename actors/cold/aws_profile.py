@@ -24,7 +24,7 @@ _CREDENTIALS_LIFETIME: Final = timedelta(minutes=10)
 
 
 def obstore_options_from_profile() -> dict[str, Any]:
-    """Return the arguments that the current profile adds to obstore's `from_url`. Send no request.
+    """Return the arguments for obstore's `from_url` that come from the current AWS profile. Send no request.
 
     Raises:
         ParameterError: The chosen profile does not exist, or its file is malformed.

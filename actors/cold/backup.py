@@ -71,9 +71,9 @@ class BackupVerification(msgspec.Struct, frozen=True):
 def verify_backup(
     store: Store, database_id: str, folder: Path, extensions: ExtensionFactories
 ) -> BackupVerification:
-    """Restore a database's newest state into `folder` and run SQLite's integrity check.
+    """Test a backup: restore a database's newest state into `folder`, and run SQLite's integrity check.
 
-    Raises the store's errors.
+    Corruption is reported in the result's `problems`. Errors of requests to the store propagate.
     """
     archive, path = Archive(store, database_id), folder / database_id
     try:

@@ -21,9 +21,10 @@ from raylite.policies.limits import COLD_CATCH_UP_DONE_THRESHOLD_SECONDS
 
 
 def open_archive(address: str, system_id: str, database_id: str) -> Archive:
-    """Open a database's archive after checking that the store belongs to this system.
+    """Open a database's archive in cold storage, after checking that this raylite system owns the store.
 
-    Raises as `marker.check_store_owner`.
+    Raises `Unreachable` if the store has no owner marker, and `ForeignDirectory` if another system owns it.
+    See `marker.check_owner_and_upgrade_format`.
     """
     store = open_store(address)
     marker.check_owner_and_upgrade_format(store, system_id)
@@ -33,9 +34,10 @@ def open_archive(address: str, system_id: str, database_id: str) -> Archive:
 def catch_up_file_to_entry(
     archive: Archive, generation: DatabaseFileGeneration, goal: Bookmark
 ) -> DatabaseFileGeneration:
-    """Bring a database file to exactly the entry `goal` from cold storage, and return its `DatabaseFileGeneration`.
+    """Update a local database file from cold storage to exactly the log entry `goal`.
 
-    Raise `Unreachable` if the archive does not have that entry.
+    Return the updated file: `generation`, or a new one if the whole database had to be restored. Raise
+    `Unreachable` if the archive does not have that entry.
     """
     try:
         return _apply_log_or_restore_file(archive, generation, goal)
@@ -46,14 +48,14 @@ def catch_up_file_to_entry(
 def catch_up(
     archive: Archive, generation: DatabaseFileGeneration, until: Bookmark | None = None
 ) -> DatabaseFileGeneration:
-    """Bring a database file to or near the newest archived entry, and return its `DatabaseFileGeneration`. Blocks.
+    """Update a local database file to or near the newest log entry in cold storage. Blocks.
 
-    If the file is already up to date, `generation` is returned unchanged.
+    Return `generation` if that file was up to date or the archived log could be applied to it. Otherwise
+    restore the whole database into a new file, and return that. Entries that are uploaded meanwhile are
+    applied in further rounds, until a round finishes quickly.
 
-    The log is applied to the existing file if it continues from there. Otherwise the whole file is restored. Entries
-    that are uploaded meanwhile are applied too, in further rounds, until one finishes quickly. Raises `Unreachable` if
-    the archive extends past `until`, because another primary has then taken over. The errors of a restore from cold
-    storage propagate.
+    Raises `Unreachable` if the archive extends past `until`, because another primary has then taken over.
+    The errors of a restore from cold storage propagate.
     """
     while True:
         began = boottime()

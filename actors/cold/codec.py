@@ -60,10 +60,10 @@ def envelope_version(data: bytes) -> int:
 def decode_envelope(
     magic: bytes, data: bytes, kind: type[BodyT], where: str, max_version: int = ENVELOPE_VERSION
 ) -> tuple[BodyT, int]:
-    """Decode the envelope at the start of `data`, and return its body and the envelope's size.
+    """Decode the envelope (checksummed header and body) at the start of `data`.
 
-    Raises `Corrupt` for any corruption, and `UnsupportedVersion` for an intact envelope with a version above
-    `max_version`.
+    Return its body and the envelope's size in bytes. Raises `Corrupt` for any corruption, and
+    `UnsupportedVersion` for an intact envelope with a version above `max_version`.
     """
     size = envelope_size(magic, data, where)
     body = data[ENVELOPE_HEADER_BYTES:size]

@@ -23,11 +23,10 @@ _store_cache: Final[dict[tuple[str, str], tuple[Store, float]]] = {}
 
 
 def connect(address: str, system_id: str, max_age_seconds: float = OWNER_CHECK_CACHE_SECONDS) -> Store:
-    """Return the process's shared store, after checking that it belongs to this system. Blocks.
+    """Return this process's cached `Store` for `address`, after checking that this system owns it. Blocks.
 
-    A successful check that is younger than `max_age_seconds` is reused.
-
-    Raises what `marker.check_owner_and_upgrade_format` raises. A failure is never cached.
+    A successful check that is younger than `max_age_seconds` is reused. A failed check is never cached, and
+    raises the error of `marker.check_owner_and_upgrade_format`.
     """
     key, now = (address, system_id), boottime()
     store, checked_at = _store_cache.get(key, (None, 0.0))

@@ -45,9 +45,9 @@ _OBJECTS_PER_LIST_PAGE: Final = 1000
 
 
 class FsyncCalls:
-    """The fsync calls of a folder store, which a test can replace to count or fail them.
+    """The fsync calls of a `FolderStore`, which a test can replace to count or fail them.
 
-    They raise OSError.
+    Each method raises `OSError` if the fsync fails.
     """
 
     def fsync_file(self, path: Path) -> None:

@@ -32,9 +32,9 @@ _RETENTION_PIN_MAGIC: Final = b"RLCP"
 
 
 class ForkRetentionPin(msgspec.Struct, frozen=True, array_like=True):
-    """The content of a pin: an object that stops retention from deleting the ancestor's objects that a fork needs.
+    """An object in cold storage that stops retention from deleting the ancestor's data that a fork needs.
 
-    It holds the fork's id and the parent's bookmark, which only operators read.
+    Its fields, the fork's id and the parent's bookmark, are only information for operators.
     """
 
     fork_id: str
@@ -52,10 +52,11 @@ def fork_start_position(fork_id: str, parent: Bookmark) -> Bookmark:
 
 
 def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], float]) -> Manifest:
-    """Create the database `fork_id` in cold storage as a fork of `archive` at `goal`, and return its manifest.
+    """Create the database `fork_id` in cold storage as a fork of `archive` at the log entry `goal`.
 
-    Nothing is copied, so the cost does not depend on the size of the database. The call is idempotent. Raises
-    `BookmarkError` if the archive does not lead to `goal`, or no longer does once the pins are written.
+    Return the fork's snapshot manifest. Nothing is copied, so the cost does not depend on the size of the
+    database. The call is idempotent. Raises `BookmarkError` if the archive cannot restore `goal`, or if
+    retention deleted the source snapshot before the fork had protected it with a `ForkRetentionPin`.
     """
     deadline = clock() + COLD_SNAPSHOT_TIMEOUT_SECONDS
     plan = archive.plan_restore(goal)

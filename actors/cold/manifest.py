@@ -52,7 +52,7 @@ class SnapshotState(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def name(self) -> SnapshotName:
-        """The object name of the manifest of the snapshot that has this state."""
+        """The object name of this snapshot's manifest in cold storage."""
         return SnapshotName(self.database_id, self.bookmark, self.time_us)
 
 
@@ -75,11 +75,13 @@ class SnapshotChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AncestorLogRange(msgspec.Struct, frozen=True, array_like=True):
-    """A range of an ancestor's log in a fork's manifest, from the complete entry `after_position` to the complete entry
-    `last_position`.
+    """A range of log entries that a fork inherits from an ancestor database, listed in the fork's manifest.
 
-    `segment_names` names the consecutive, possibly overlapping, log segments that hold it. `size_bytes` is their total
-    in bytes.
+    Attributes:
+        after_position: The complete entry just before the range.
+        last_position: The complete entry at which the range ends.
+        segment_names: The consecutive, possibly overlapping, log segments that hold the range.
+        size_bytes: The total size of those segments.
     """
 
     after_position: Bookmark

@@ -56,10 +56,10 @@ def claim_store(store: Store, marker: OwnerMarker) -> None:
 
 
 def take_over_store(store: Store, marker: OwnerMarker, predecessor: str) -> None:
-    """Transfer a store from `predecessor` to the system that was recovered from it. The call is idempotent.
+    """Transfer ownership of a store from the system `predecessor` to the system that was recovered from it.
 
-    A system has at most one successor. Raises `ForeignDirectory` if a third system owns the store, and
-    otherwise as `check_store_owner`.
+    The call is idempotent, and a system has at most one successor. Raises `ForeignDirectory` if a third
+    system owns the store. See `check_store_owner` for a missing or unreadable owner marker.
     """
     current = _require_current_marker(store)
     if current.marker.system_id == predecessor:
@@ -68,10 +68,13 @@ def take_over_store(store: Store, marker: OwnerMarker, predecessor: str) -> None
 
 
 def check_store_owner(store: Store, system_id: str) -> None:
-    """Check that the store, as this node sees it, belongs to the system.
+    """Check that the store, as this node sees it, belongs to the raylite system `system_id`.
 
-    Raises `Unreachable` if there is no marker, `ForeignDirectory` if another system owns the store, and as
-    `find_store_owner`.
+    Raises:
+        Unreachable: The store has no owner marker.
+        ForeignDirectory: Another system owns the store.
+        Corrupt: The owner marker is corrupt.
+        UnsupportedVersion: The store has an unknown format.
     """
     _require_store_owner(store, system_id)
 

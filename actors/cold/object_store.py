@@ -141,7 +141,7 @@ class ObjectStore(StoreWithTimeouts):
         """Do nothing, because every object that a cloud provider lists is already durable. See `Store.sync`."""
 
     def _put_if_absent(self, name: str, data: bytes) -> bool:
-        """Send one conditional put. Return whether the object exists afterwards."""
+        """Send one request to create an object unless it exists. Return whether the object exists afterwards."""
         try:
             obstore.put(self._backend, name, data, mode="create", use_multipart=False)
         except AlreadyExistsError as error:

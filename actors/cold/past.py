@@ -111,9 +111,10 @@ class TimeTravelFileCache:
 
 
 def check_integrity(path: Path, extensions: ExtensionFactories) -> list[str]:
-    """Return the problems that SQLite finds in a database file. The process keeps its configured heap limit.
+    """Run SQLite's integrity check on a database file, and return the problems that it finds.
 
-    The check needs `extensions` for the virtual tables and SQL functions that the schema uses.
+    The check needs `extensions` for the virtual tables and SQL functions that the schema uses. It does not
+    change the SQLite heap limit that is configured for this process.
     """
     config = Config(sqlite_heap_bytes=heap_limit_bytes() or DEFAULT_CONFIG.sqlite_heap_bytes)
     with closing(Engine.open_immutable_reader(path, config, extensions)) as engine:
@@ -145,10 +146,12 @@ def copy_live_database(snapshot: Snapshot, folder: Path) -> Path:
 def verify(
     archive: Archive, goal: Bookmark, live: Path, extensions: ExtensionFactories
 ) -> Verified | Corrupt:
-    """Compare `live`, a copy of the database as of `goal`, with a restore from cold storage. Blocks.
+    """Restore a database from cold storage as of the log entry `goal`, and compare it with `live`. Blocks.
 
-    Returns `Corrupt` if SQLite finds `live` itself corrupt. The restore creates a second file of the same
-    size beside `live`. Raises `StorageFull`, and the store's errors if it is unavailable.
+    `live` is a copy of the primary's file at that entry. Returns the result of the comparison, or a
+    `Corrupt` error if SQLite finds `live` itself corrupt. The restore creates a second file of the same
+    size beside `live`. Raises `StorageFull` if that does not fit, and the store's errors if a request
+    fails.
     """
     restored = live.with_name("restored")
     try:

@@ -14,9 +14,10 @@ from raylite.policies.system import Settings
 
 
 async def prefetch(settings: Settings, database_id: str, path: Path) -> None:
-    """Bring the primary's directory at `path` to the newest entry in cold storage. Do nothing without cold storage.
+    """Update the database file in the directory `path` from cold storage, before a primary starts there.
 
-    The file is only a cache: the primary that finds it checks it against the followers' log.
+    Does nothing if cold storage is off. The file is only a cache: the primary that finds it checks it
+    against the followers' log.
 
     Raises:
         Unreachable: Another process uses the directory, or cold storage does not respond.

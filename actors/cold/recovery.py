@@ -31,8 +31,9 @@ from raylite.policies.rebuilt import RecoveryPoint
 
 
 class RecoveryStagingStore:
-    """A `Store` that stages a database's new log segments where no other reader sees them, until
-    `publish_staged_segments`.
+    """A `Store` that writes a database's new log segments to a staging folder during a recovery.
+
+    No other reader sees them until `publish_staged_segments` is called.
     """
 
     def __init__(self, store: Store, database_id: str) -> None:
@@ -121,11 +122,10 @@ class RecoveryStagingStore:
 
 
 def plan_recovery(archive: Archive) -> RecoveryPoint:
-    """Return a `RecoveryPoint` record with the newest entry that the archive can recover, and the next epoch.
+    """Return the newest log entry that the archive can restore, and the recovered database's first epoch.
 
-    For an empty archive, that entry is the start of the log.
-
-    Raises `Corrupt` if the archive has a gap or no usable snapshot for its objects, and the store's errors.
+    For an empty archive, that entry is the start of the log. Raises `Corrupt` if the archived log has a gap
+    or no usable snapshot. The store's errors propagate.
     """
     archive_state = archive.inspect()
     listed = archive.list_segments()
@@ -153,7 +153,7 @@ def upload_epoch_start_entry(
 ) -> None:
     """Upload the empty log entry that starts a recovered database's new epoch.
 
-    Idempotent. Raises as `Archive.upload_segment`.
+    The call is idempotent. The errors of `Archive.upload_segment` propagate.
     """
     after = Bookmark.parse(rebuilt.bookmark)
     if after == initial_bookmark(archive.database_id):

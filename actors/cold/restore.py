@@ -45,10 +45,15 @@ _DOWNLOAD_BACKOFF: Final = Backoff(0.5, 8.0)
 
 
 def restore(archive: Archive, goal: Bookmark, files: FileSystem, path: Path) -> SnapshotState:
-    """Write the database as of the complete entry `goal` to `path`, fsync the file, and return its state.
+    """Restore the database as of the complete log entry `goal` into the file `path`, and fsync the file.
 
-    An existing file is overwritten, and is useless after an error. Raises `BookmarkError` if the archive does
-    not lead to `goal`, `Corrupt` if every plan needs a corrupt object, `StorageFull`, and the store's errors.
+    Return the database's metadata at that entry. An existing file is overwritten, and is useless after an
+    error. The store's errors propagate.
+
+    Raises:
+        BookmarkError: The archived snapshots and log do not lead to `goal`.
+        Corrupt: Every way to restore `goal` needs a corrupt object.
+        StorageFull: The disk is full.
     """
     corrupt: dict[str, str] = {}
     while True:

@@ -231,10 +231,11 @@ def _is_before_position(name: SnapshotName | SegmentName, end_sort_key: Position
 
 
 def find_needed_objects(store: Store, database_id: str, now: float) -> set[str] | None:
-    """Return the names of all objects that the manifests of a database or of its forks list.
+    """Return the names of all objects that the snapshot manifests of a database or of its forks list.
 
-    Returns None if that is unknown because a fork is being created. An old pin whose fork needs none of the
-    database's objects is deleted. `now` is the store's time. Raises `Corrupt` if a manifest cannot be read.
+    Returns None if that is unknown because a fork is being created. Also deletes each old
+    `ForkRetentionPin` whose fork needs none of the database's objects. `now` is the store's time. Raises
+    `Corrupt` if a manifest cannot be read.
     """
     needed = objects_in_manifests(store, database_id)
     own = f"{names.archive_folder(database_id)}/"
@@ -297,9 +298,8 @@ def delete_archive(store: Store, database_id: str, now: float) -> bool:
 def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set[str]:
     """Return the ids of forks that have objects in cold storage but are not among the `known` databases.
 
-    Only forks of `known` databases are found, and only those that are too old to be still starting.
-
-    An old pin is deleted if its fork has no objects.
+    Only forks of `known` databases are found, and only those that are too old to be still starting. Also
+    deletes each old `ForkRetentionPin` whose fork has no objects.
     """
     found: set[str] = set()
     for pin in (pin for one in known for pin in list_fork_retention_pins(store, one)):

@@ -13,9 +13,10 @@ _MIN_START_DELAY_SECONDS: Final = 0.25
 
 
 def start_delay_for_overdue_work(overdue_seconds: float, period_seconds: float) -> float:
-    """Return a random delay for periodic work that is overdue.
+    """Return a random delay, in seconds, before a newly opened database starts its overdue periodic work.
 
-    The delay shrinks as the work falls further behind, so that a database that is only woken briefly still gets to it.
+    The delay shrinks as the work falls further behind, so that the work still runs in a database that wakes
+    from hibernation only briefly.
     """
     slack = max(0.0, 1.0 - overdue_seconds / period_seconds)
     return min(

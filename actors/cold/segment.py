@@ -64,7 +64,10 @@ class CompressedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SegmentIndex(msgspec.Struct, frozen=True, array_like=True):
-    """The index of a log segment, which lists in order its log chunks, the first of which follows `after_position`."""
+    """The index of a log segment, which lists the segment's log chunks in order.
+
+    `after_position` is the log position just before the first chunk.
+    """
 
     database_id: str
     after_position: Bookmark

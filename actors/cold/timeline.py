@@ -25,11 +25,15 @@ class RestorableRange(msgspec.Struct, frozen=True):
 
 
 def entry_at_time(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
-    """Return the newest archived entry at or before `time_us`. If that is now, return the newest entry.
+    """Return the newest archived log entry whose timestamp is at or before `time_us`.
 
-    Times are microseconds since 1970. Entries that are not yet uploaded are ignored. Raises `ParameterError`
-    if all retained entries are later, or if a wrong clock gave future timestamps to entries that may have
-    existed by then. Raises `Corrupt` if the archive is empty, or has a gap before that time.
+    If `time_us` is about `now_us`, return the newest archived entry even if its timestamp is in the future.
+    Times are microseconds since 1970. Entries that are not yet uploaded are ignored.
+
+    Raises:
+        ParameterError: All retained entries are later than `time_us`, or a wrong clock gave future
+            timestamps to entries that may have existed by then.
+        Corrupt: The archive is empty, or has a gap before that time.
     """
     archive_state = _require_archive_state(archive)
     newest = archive_state.newest_restore_point

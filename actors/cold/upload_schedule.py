@@ -53,10 +53,11 @@ class UploadSegmentAction(msgspec.Struct, frozen=True):
 
 
 class UploadSchedule:
-    """The state machine that schedules one database's uploads, one attempt at a time. `now` is monotonic seconds.
+    """The state machine that schedules one database's uploads to cold storage, one attempt at a time.
 
-    `archived` is the newest complete entry that is known to be in cold storage, or None before the first
-    inspection. It moves backwards only if cold storage turns out to have lost data.
+    `archived_position` is the newest complete entry that is known to be in cold storage, or None before the
+    archive is first inspected. It moves backwards only if cold storage turns out to have lost data. Every
+    `now` argument is in monotonic seconds.
     """
 
     def __init__(self, waiting_limit: int = COLD_WAITING_BYTES) -> None:
@@ -84,7 +85,10 @@ class UploadSchedule:
         self._upload_pending_since = now if self._upload_pending_since is None else self._upload_pending_since
 
     def expedite_upload(self, position: Bookmark) -> None:
-        """Upload the log up to the committed entry `position` without delay, as before a fork or shutdown."""
+        """Make the upload of the log up to the committed entry `position` due without waiting for more writes.
+
+        A fork or a shutdown needs this, for example.
+        """
         if not self.is_archived(position):
             self._urgent_upload_position = position
 

@@ -88,11 +88,13 @@ class ArchiveWatcher(Protocol):
 
 
 class Uploader:
-    """Runs one database's uploads on an event loop, and calls `on_archived` with each newly archived entry, in order.
+    """Uploads one database's committed log from `source` to cold storage. Runs on an event loop.
+
+    It calls `on_archived` with the newest archived entry as the uploads progress, in log order.
 
     Attributes:
-        missing_log_entries_event: Set once the source has lacked the continuation of the archived log several times in
-            a row. One failure is not enough, because the followers that have it may be briefly unreachable.
+        missing_log_entries_event: Set once `source` has lacked the next entries to upload several times in
+            a row. One failure is not enough, because the followers with them may be briefly unreachable.
         conflicting_archived_position: The archive's newest entry, if it is not in the source's history. See
             `may_change_archive`.
     """
@@ -144,10 +146,10 @@ class Uploader:
         return msgspec.structs.replace(state, failure_reason=problem)
 
     async def may_change_archive(self, archive_state: ArchiveState | None) -> bool:
-        """Return whether the archive's newest entry is in this primary's log, and record it in
-        `conflicting_archived_position` if not.
+        """Return whether this primary may add to the archive or delete from it. Call this before doing either.
 
-        Call this before adding to the archive or deleting from it.
+        It may not if the archive's newest entry is missing from this primary's log. That entry is then recorded
+        in `conflicting_archived_position`.
         """
         ends = [archive_state.newest_restore_point.bookmark] if archive_state else []
         if archive_state is None or archive_state.first_segment_after_gap:
@@ -178,10 +180,10 @@ class Uploader:
             await _wait_for_event(self._wake_event, seconds)
 
     async def flush(self, position: Bookmark, seconds: float) -> None:
-        """Wait until the log is in cold storage up to the committed entry `position`. `run` must be running.
+        """Wait until the log is in cold storage up to the committed entry `position`.
 
-        Raises `Unreachable` with the current problem after `seconds`, or at once if the archive has another
-        history.
+        Another task must be executing `run`. Raises `Unreachable` after `seconds`, quoting any upload
+        failure, or at once if the archive has an entry that is not in this database's log.
         """
         end = self._environment.now() + seconds
         while not self.schedule.is_archived(position):

@@ -21,9 +21,9 @@ from raylite.policies.quorum import Member
 
 
 class FetchChunks(msgspec.Struct, frozen=True):
-    """An effect: read the log chunks after `after_position` from `source_follower`, for the lagging `peer`.
+    """An effect: read the log chunks after `after_position` from `source_follower`, for a lagging peer.
 
-    Pass the reply to `Leader.on_fetch_reply`.
+    Pass the reply and `peer_id` to `Leader.on_fetch_reply`.
     """
 
     peer_id: str

@@ -250,7 +250,10 @@ def parse_chunks_metadata(previous: Bookmark, encoded: Iterable[bytes | memoryvi
 
 
 def check_end_position(chunks: Sequence[Chunk], end: Bookmark) -> None:
-    """Raise `Corrupt` if a message has chunks and they do not end at `end`, the position that its sender claims."""
+    """Raise `Corrupt` if a message's log chunks do not end at `end`, the position that its sender claims.
+
+    A message without chunks always passes.
+    """
     if chunks and chunks[-1].position != end:
         raise Corrupt(
             "a replication message",

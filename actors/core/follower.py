@@ -125,7 +125,7 @@ class FollowerLog:
 
     @property
     def promised_epoch(self) -> int:
-        """The highest epoch that this follower has promised."""
+        """The highest epoch (Raft term) that this follower has promised. It rejects leaders of lower epochs."""
         return self.promise_state.promised_epoch
 
     def lease_seconds_left(self, now: float) -> float:
@@ -365,9 +365,9 @@ class FollowerLog:
         return self.stored_log.compact(message.archived)
 
     def _promise_epoch_if_higher(self, epoch: int) -> list[StoreEffect]:
-        """Promise `epoch` if it exceeds the promised epoch.
+        """Advance the promised epoch to `epoch` if that is higher, so that leaders of lower epochs are rejected.
 
-        Any message from that epoch's leader implies the promise.
+        Any message from that epoch's leader implies the promise. Return the effects that store it.
         """
         return self.promise_state.promise_epoch(epoch) if epoch > self.promised_epoch else []
 
@@ -482,9 +482,10 @@ class PromiseState:
         return sorted(waiting, key=lambda request: request.message.epoch, reverse=True)
 
     def renew_lease(self, epoch: int, directory: str, now: float) -> bool:
-        """Renew the lease unless a promise request is waiting, and return whether it was renewed.
+        """Renew the leader's lease, unless a candidate's promise request is waiting for the lease to expire.
 
-        The result must be reported to the leader, which serves reads on the strength of its leases.
+        Return whether the lease was renewed. The result must be reported to the leader, which relies on its
+        leases to serve reads.
         """
         if self.deferred_requests:
             return False

@@ -186,7 +186,7 @@ class QueryGate:
         self._admitted_query_count -= 1
 
     def _check_quorum(self, now: float) -> None:
-        """Raise if too few followers are available to run a query."""
+        """Raise `NoQuorum` if too few followers respond, or `StorageFull` if too few can store pending entries."""
         voters, self._next_quorum_check_at = self._leader.voters, now
         self._responsive_follower_count = voters.responsive_member_count(now)
         if not voters.has_responsive_quorum(now):
@@ -196,7 +196,10 @@ class QueryGate:
         self._next_quorum_check_at = now + limits.QUORUM_CHECK_REUSE_SECONDS
 
     def write_rejection_error(self, now: float) -> StorageFull | None:
-        """Return the error for new writes if too few followers have disk space. Reads may still run."""
+        """Return the error that rejects new writes if too few followers have disk space, and otherwise None.
+
+        Reads may still run.
+        """
         return (
             self._storage_full_error()
             if self._leader.has_follower_low_on_space

@@ -39,7 +39,7 @@ class LogHistory:
         return (len(self._digests_by_sequence) + len(self._epoch_table)) * _MEMORY_BYTES_PER_DIGEST_OR_EPOCH
 
     def merge_epoch_table(self, epochs: Iterable[tuple[int, int]]) -> None:
-        """Adopt a leader's table of epochs, and keep the local epochs that are newer."""
+        """Adopt a leader's table of where each epoch starts in the log, but keep the local epochs that are newer."""
         reported = list(epochs)
         last = reported[-1] if reported else (0, 0)
         self._epoch_table = reported + [entry for entry in self._epoch_table if entry > last]
@@ -89,9 +89,10 @@ class LogHistory:
         return bookmark.sequence in self._digests_by_sequence
 
     def contradicts_commit(self, committed: Bookmark) -> bool:
-        """Return whether the log extends to this committed position but has another entry there. That is data loss.
+        """Return whether this log has a different entry at the position `committed`, which means data loss.
 
-        Entries that an operator gave up with `raylite recover` do not count.
+        The result is False if the log ends before that position, or if an operator gave up the entry with
+        `raylite recover`.
         """
         return (
             self.reaches_position(committed)

@@ -54,7 +54,10 @@ class IdempotencyKeys:
         return self._total_write_outcome_bytes + len(self._outcomes_by_key) * _MEMORY_OVERHEAD_BYTES_PER_KEY
 
     def add_encoded_outcomes(self, sequence: int, outcomes: bytes) -> None:
-        """Add the idempotency keys and write results encoded in the next log entry's header, or raise `Corrupt`."""
+        """Add the idempotency keys and write results that are encoded in the next log entry's header.
+
+        Raise `Corrupt` if they cannot be decoded.
+        """
         if not outcomes:
             return
         try:
@@ -114,9 +117,9 @@ class IdempotencyKeys:
 
     @classmethod
     def decode(cls, encoded: bytes, sequence: int) -> IdempotencyKeys:
-        """Decode the idempotency keys that were saved at log entry `sequence`, or raise `Corrupt`.
+        """Decode the table of idempotency keys that was saved at log entry `sequence`.
 
-        Empty input gives an empty table.
+        Empty input gives an empty table. Raise `Corrupt` if the input is malformed or inconsistent.
         """
         if not encoded:
             return cls(sequence)

@@ -40,8 +40,8 @@ class MembershipChange:
     Attributes:
         target_members: The new member set, while its new followers are catching up.
         _proposed_members: The membership whose entry has been requested but not yet written.
-        _uncommitted_entry_end_chunk_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is
-            committed.
+        _uncommitted_entry_end_chunk_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry
+            is committed.
         _awaits_first_commit_of_epoch: Nothing is committed in this epoch yet, so the only copy of the adopted log may
             be on a follower that is no longer a member.
         _has_members_entry_in_epoch: A MEMBERS entry has been written in this epoch.
@@ -95,7 +95,7 @@ class MembershipChange:
         return self._propose_members(Members(self._voters.members.current, target))
 
     def propose_current_members(self) -> list[ProposeMembers]:
-        """Propose the current membership again, for a member that missed its bootstrap and so knows no members.
+        """Propose the current membership again, for a follower that never received the initial member list.
 
         One such entry per epoch is enough, because it reaches every follower.
         """
@@ -294,9 +294,10 @@ class Leader:
         return not has_log and is_quorum(self.members, without)
 
     def is_position_committed(self, position: Bookmark, matched: Bookmark) -> bool:
-        """Return whether a log position, read from a follower whose log matches this leader's, is in a committed entry.
+        """Return whether a log position that was read from a follower is in a committed entry of this log.
 
-        `matched` is where the leader's in-memory window started when `followers_with_matching_log` was evaluated.
+        The follower's log must be known to match this leader's up to `matched`. For a follower chosen from
+        `followers_with_matching_log`, pass the start position that `chunk_window` had at that time.
         """
         return position.sequence <= self.commit_position.sequence and self._peer_catch_up.is_in_leader_log(
             position, matched
@@ -454,10 +455,11 @@ class Leader:
     def _on_position_not_found(
         self, peer: PeerProgress, reply: m.PositionNotFound, now: float
     ) -> Sequence[Effect]:
-        """Handle a catch-up read whose start position the source follower lacks, usually because it was compacted.
+        """Handle a follower's reply that it lacks the log position from which a lagging peer must catch up.
 
-        A lagging follower restarts its log at the source's base, and a replica rebuilds its database file. The peer's
-        log may end in the middle of the base entry itself.
+        Usually that follower has compacted its log. A lagging follower then restarts its log after the last
+        compacted entry, and a lagging replica rebuilds its database file. The peer's log may end in the middle
+        of that very entry.
         """
         lags = reply.after.sequence <= reply.base.sequence and reply.after != reply.base
         compacted = lags and self._peer_catch_up.is_in_leader_log(

@@ -121,7 +121,10 @@ class StoredLog:
         return [StoreInitialMembers(members)]
 
     def restart_after_entry(self, base: LogBase) -> list[StoreEffect]:
-        """Restart the log after the committed entry `base`. Do nothing if the log has that entry or a later commit."""
+        """Drop the log's entries, and make it start after the committed entry `base`.
+
+        Does nothing if the log has that entry, or if its commit position is already at or beyond it.
+        """
         if (
             self.log_index.count_chunks_through(base.position) is not None
             or self.commit_position.sequence >= base.position.sequence
@@ -235,7 +238,10 @@ class StoredLog:
         return [StoreCommitPosition(committed)]
 
     def _capped_commit_position(self, message: m.Append) -> Bookmark:
-        """Return the leader's commit position, capped at the last complete entry that this append proves to match."""
+        """Return the leader's commit position, capped at the last entry that is complete at the append's end.
+
+        Only up to there is this log known to match the leader's.
+        """
         shared = self.log_index.position_after_chunks(
             self.log_index.round_down_to_entry_end(self.log_index.count_chunks_through(message.position) or 0)
         )

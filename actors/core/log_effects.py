@@ -42,7 +42,7 @@ class StoreCommitPosition(msgspec.Struct, frozen=True):
 
 
 class StoreInitialMembers(msgspec.Struct, frozen=True):
-    """Record the log's initial membership."""
+    """An effect: record in the journal which followers are the log's initial members."""
 
     members: Members
 
@@ -57,11 +57,14 @@ class StoreLogBase(msgspec.Struct, frozen=True):
 
 
 class StoreLogDiscarded(msgspec.Struct, frozen=True):
-    """Record that the log was corrupt and has been discarded."""
+    """An effect: record in the journal that the log was corrupt and has been discarded."""
 
 
 class StoreDatabaseDeleted(msgspec.Struct, frozen=True):
-    """Record that the database is deleted. The follower discards its log and never joins it again."""
+    """An effect: record in the journal that the database is deleted.
+
+    The follower discards its log and never joins that database again.
+    """
 
 
 StoreEffect = (

@@ -93,7 +93,7 @@ class LogIndex:
         return None if end is None else end - self._compacted_chunk_count
 
     def round_down_to_entry_end(self, count: int) -> int:
-        """Round a number of chunks down to the end of a complete entry."""
+        """Round a count of this index's first chunks down, so that they end with a complete log entry."""
         while count and not self.chunks[count - 1].is_last_in_entry:
             count -= 1
         return count
@@ -153,7 +153,7 @@ class LogIndex:
             record_epoch_start(self.epoch_table, position)
 
     def compact(self, count: int, base: LogBase) -> None:
-        """Drop the first `count` chunks, which end at `base`."""
+        """Drop the first `count` chunks from the index. `base` is their last entry, after which it then starts."""
         for position in (self.base_position, *(chunk.position for chunk in self.chunks[: count - 1])):
             del self._chunk_ordinal_after_digest[position.digest]
         del self.chunks[:count], self.record_locations[:count]

@@ -306,9 +306,7 @@ class PositionNotFound(Message, frozen=True):
 
 
 class Rebased(Message, frozen=True):
-    """The reply to a request to restart a log at a later entry.
-
-    The follower's log durably contains `position` or starts after it.
+    """The reply to `Rebase`: the follower's log now durably contains `position`, or starts after it.
 
     `number` and `epoch` are copied from the request.
     """

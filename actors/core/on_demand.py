@@ -138,7 +138,7 @@ class OnDemandHeartbeatLeader(Leader):
         return effects
 
     def start_follower_connect_timeouts(self, now: float) -> None:
-        """Start the unresponsiveness timer of each disconnected follower, as there is now something to send to it."""
+        """Start to count each disconnected follower as silent, because the leader now has data to send to it."""
         for peer in self.peers.values():
             if peer.state is PeerState.DISCONNECTED and isinstance(peer, OnDemandPeerProgress):
                 peer.count_as_silent_since(now)

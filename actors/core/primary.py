@@ -46,7 +46,7 @@ class PrimaryPhase(enum.Enum):
 
 
 class BeginEpoch(msgspec.Struct, frozen=True):
-    """An effect: create the epoch's initial no-op entry after the adopted log.
+    """An effect: create the new epoch's first entry, a no-op, after the log that the takeover chose.
 
     Pass the entry to `PrimaryStateMachine.replicate`.
     """
@@ -55,8 +55,9 @@ class BeginEpoch(msgspec.Struct, frozen=True):
 
 
 class StartReplay(msgspec.Struct, frozen=True):
-    """An effect: apply the log to the database file up to this committed entry, then call
-    `PrimaryStateMachine.on_replay_finished`.
+    """An effect: apply the log to the database file, up to the committed entry at `position`.
+
+    Call `PrimaryStateMachine.on_replay_finished` afterwards.
     """
 
     position: Bookmark
@@ -149,7 +150,10 @@ class PrimaryStateMachine:
         return [*leader.contact_followers(now)] if leader else []
 
     def broadcast_commit_position(self, now: float) -> list[Effect]:
-        """Send peers the commit position, and start timing out disconnected followers. Call this before compaction."""
+        """Send the commit position to the peers that lack it. Call this before compacting the followers' logs.
+
+        Disconnected followers start to count as silent. Does nothing if this primary sends periodic heartbeats.
+        """
         leader = self._on_demand_heartbeat_leader()
         if leader is None:
             return []
@@ -305,9 +309,9 @@ class PrimaryStateMachine:
         return self._process_leader_effects(effects, now)
 
     def tick(self, now: float) -> list[Effect]:
-        """Send due heartbeats and retries, and time out held responses.
+        """Send due heartbeats and retries, and time out the query responses that wait for a commit or the lease.
 
-        Call this ten times or more per minimum lease.
+        Call this at least ten times per `MIN_LEASE_SECONDS`.
         """
         if self.phase is PrimaryPhase.OVER:
             return []
@@ -336,7 +340,7 @@ class PrimaryStateMachine:
         return now - self._adopted_log_unavailable_since >= 2 * self._lease_seconds
 
     def stop(self) -> Sequence[Effect]:
-        """Stop the primary and fail all held responses."""
+        """Stop the primary, and fail the query responses that still wait for a commit or the lease."""
         return self._stop_and_fail_responses()
 
     # Steps
@@ -344,10 +348,10 @@ class PrimaryStateMachine:
     def _find_conflicting_commit(
         self, leader: Leader, peer_id: str, reply: m.LogMismatch | m.StaleEpoch, now: float
     ) -> Bookmark | None:
-        """Return a follower's commit position if it shows data loss, and None otherwise.
+        """Return a follower's commit position if it proves that committed entries were lost, or else None.
 
-        It does if this primary's log lacks that entry, and no newer primary can have written it. Entries that an
-        operator gave up with `raylite recover` do not count.
+        That is the case if this primary's log lacks the entry, and no newer primary can have written it.
+        Entries that an operator gave up with `raylite recover` do not count.
         """
         peer, commit_position = leader.peers.get(peer_id), reply.committed
         if (

@@ -89,7 +89,10 @@ class PeerProgress:
         return self.state is not PeerState.DISCONNECTED
 
     def can_send(self, inflight_bytes: int) -> bool:
-        """Return whether flow control allows another append. One chunk is allowed whatever its size."""
+        """Return whether the peer is streaming, has disk space and has less than `inflight_bytes` unacknowledged.
+
+        The next chunk's size does not count, so even a chunk above that limit can be sent.
+        """
         return (
             self.state is PeerState.STREAMING
             and self._inflight_bytes < inflight_bytes
@@ -168,7 +171,7 @@ class PeerProgress:
         self.catch_up_position, self._last_sent_at = after, now
 
     def stop_replication_for_conflict(self, committed: Bookmark) -> None:
-        """Stop sending entries to a follower that has committed another history, and stop reading from it."""
+        """Stop sending entries to, and reading them from, a follower that committed an entry the leader lacks."""
         self._reset(PeerState.PROBING if self.is_connected else PeerState.DISCONNECTED)
         self.conflicting_commit_position, self.acked_chunk_ordinal = committed, -1
 

@@ -55,7 +55,10 @@ class Voters:
         return self._followers[member].acked_chunk_ordinal
 
     def lease_expires_at(self) -> float:
-        """Return the lease's expiry time. Until then a quorum rejects any new primary, whatever its settings."""
+        """Return when the leader's lease expires.
+
+        Until then a quorum rejects any new primary, even one with a different lease setting.
+        """
         return (
             highest_value_reached_by_quorum(self._quorum_sets(), self._lease_started_at)
             + MIN_LEASE_SECONDS
@@ -95,7 +98,7 @@ class Voters:
         return self._has_responsive_quorum_where(lambda peer: not peer.has_low_disk_space, now)
 
     def can_quorum_append(self, now: float) -> bool:
-        """Return whether a responsive quorum still accepts appends."""
+        """Return whether a quorum of followers has replied recently and is not rejecting appends for a full disk."""
         return self._has_responsive_quorum_where(lambda peer: not peer.is_disk_full, now)
 
     @property

@@ -13,14 +13,14 @@ from raylite.policies.bookmark import Bookmark
 
 
 class WriteChunks(msgspec.Struct, frozen=True):
-    """Append these chunks to the replica's WAL, without making them visible to readers."""
+    """An effect: append these log chunks to the replica's WAL, without making them visible to readers."""
 
     chunks: Sequence[Chunk]
     encoded: Sequence[bytes]
 
 
 class TruncateChunks(msgspec.Struct, frozen=True):
-    """Remove the chunks after `position` from the replica's WAL. No reader has seen them."""
+    """An effect: remove the log chunks after `position` from the replica's WAL. No reader has seen them."""
 
     position: Bookmark
 
@@ -42,7 +42,7 @@ class RebuildReplica(msgspec.Struct, frozen=True):
 
 
 class ReplyToLeader(msgspec.Struct, frozen=True):
-    """Send this reply to the leader."""
+    """An effect: send the leader the replica's reply to an append."""
 
     message: m.FollowerReply
 
@@ -167,7 +167,10 @@ class ReplicaLog:
         return [PublishToReaders(self.reader_visible_position, message.commit_time_us)]
 
     def _count_committed_chunks(self, committed: Bookmark) -> int:
-        """Return the number of unpublished chunks up to the entry `committed`, or 0 if that entry is not among them."""
+        """Return how many of the chunks that readers cannot see yet lie at or before the entry `committed`.
+
+        Returns 0 if that entry is not among them.
+        """
         for count, chunk in enumerate(self.unpublished_chunks, 1):
             if chunk.is_last_in_entry and chunk.position.digest == committed.digest:
                 return count

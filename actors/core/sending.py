@@ -12,10 +12,9 @@ from raylite.policies.bookmark import Bookmark
 
 
 class SendAppend(msgspec.Struct, frozen=True):
-    """An effect: send a peer an `Append` with the leader's log chunks numbered `first_chunk_ordinal` to `end_ordinal -
-    1`.
+    """An effect: send a follower or replica an `Append` with a range of the leader's log chunks.
 
-    An empty range makes it a heartbeat.
+    The range is `first_chunk_ordinal` to `end_chunk_ordinal - 1`. An empty range makes it a heartbeat.
     """
 
     peer_id: str

@@ -115,8 +115,9 @@ class Takeover:
 
     @property
     def is_blocked_on_absent_members(self) -> bool:
-        """Whether the takeover must keep waiting for absent members, because no reported log reaches
-        `min_adoptable_log_position`.
+        """Whether the takeover must keep waiting for members that have not replied, as all known logs are too old.
+
+        A log is too old if it ends before `min_adoptable_log_position`.
         """
         if (
             self._absent_member_wait_stage is _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
@@ -279,9 +280,9 @@ class Takeover:
         return tuple(member for member in self.members.all_members if member not in answered)
 
     def _may_adopt_without_absent_members(self, now: float) -> bool:
-        """Move the wait for members that have not replied to its next stage, if due.
+        """Return whether the takeover may choose a log although some members have not replied.
 
-        Return whether the wait is over.
+        This also moves the wait for those members to its next stage, if that is due.
         """
         match self._absent_member_wait_stage:
             case _AbsentMemberWaitStage.WAITING_FOR_MEMBERS:

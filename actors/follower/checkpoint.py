@@ -64,9 +64,9 @@ class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def log_base(self) -> LogBase | None:
-        """The entry after which the log starts, or None if the log has no membership yet.
+        """The entry after which the log starts, with the membership and epochs up to that entry.
 
-        Such a log starts at the beginning.
+        None if the log has no membership yet, in which case it starts at the database's first entry.
         """
         return (
             LogBase(self.base_position, self.members, self.epoch_table, self.log_base_unix_time_us)
@@ -233,7 +233,10 @@ def _checksum(version: int, payload: bytes) -> int:
 
 
 def decode(data: bytes) -> Checkpoint:
-    """Decode a checkpoint file. Raise `Corrupt` if it is invalid, or `UnsupportedVersion`."""
+    """Decode a journal checkpoint file.
+
+    Raises `Corrupt` if it is invalid, and `UnsupportedVersion` if its format version is unknown.
+    """
     if len(data) < _FILE_HEADER_STRUCT.size:
         raise Corrupt(
             "the checkpoint file of a follower's journal", "header", f"file is truncated ({len(data)} bytes)"

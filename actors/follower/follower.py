@@ -54,9 +54,9 @@ TICK_INTERVAL_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
 class Follower(ActorService):
-    """A follower actor.
+    """The actor that durably stores the replicated logs of many databases in one journal on its node's disk.
 
-    `_log_store` is None until the journal is open, and `_journal_open_error` holds the error, if any.
+    `_log_store` is None until the journal is open. `_journal_open_error` says why opening it failed.
     """
 
     def __init__(

@@ -322,7 +322,10 @@ class Journal:
         self.oldest_segment = checkpoint.first_segment
 
     def close(self) -> None:
-        """Fsync the journal, write a sync mark and unlock the directory. No method may be called afterwards."""
+        """Fsync the journal, record in it that it was fsynced, and unlock its directory.
+
+        No method may be called afterwards.
+        """
         try:
             if not self._failure_reason:
                 self.write_sync_mark()

@@ -210,7 +210,10 @@ class LogStore:
         return log is not None and log.leaderless_seconds(now) >= seconds
 
     def receive(self, payload: m.FollowerRequest) -> Payload | DeferredReply[Payload]:
-        """Handle a replication message. The reply is sent after the next fsync. Raises `StorageFailed`."""
+        """Handle a replication message. The reply is sent after the next fsync.
+
+        Raises `StorageFailed` if an I/O error has made the journal unusable.
+        """
         if self._fatal_error is not None:
             raise self._fatal_error
         log = self._logs.get(payload.database)
@@ -256,7 +259,10 @@ class LogStore:
         return m.NoSuchLog(payload.database, getattr(payload, "number", 0), dropped=is_deleted)
 
     def tick(self, now: float) -> None:
-        """Answer the deferred promise requests that are due, and maintain the journal. Raises `StorageFailed`."""
+        """Answer the promise requests that waited for an old lease to expire, and maintain the journal's segments.
+
+        Raises `StorageFailed` if an I/O error makes the journal unusable.
+        """
         if self._fatal_error is not None:
             return
         for database in sorted(self._databases_with_deferred_promise):
@@ -386,12 +392,15 @@ class LogStore:
             subset.pop(database, None)
 
     def _crash_follower(self, error: Error) -> None:
-        """Crash the follower. Under `raylite.local()` the call returns, but nothing may be acknowledged afterwards."""
+        """Crash the follower after a fatal error.
+
+        Under `raylite.local()` the process survives and this returns, but nothing may be acknowledged after it.
+        """
         self._fatal_error = error
         self._on_fatal_error(error)
 
     def _queue_reply(self, reply: DeferredReply[Payload], message: Payload) -> None:
-        """Queue a reply for the fsync at the end of this iteration of the event loop."""
+        """Queue a reply, to be sent after the journal's fsync at the end of this iteration of the event loop."""
         self._replies_awaiting_fsync.append((reply, message))
         if not self._is_group_commit_scheduled:
             self._is_group_commit_scheduled = True

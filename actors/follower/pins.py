@@ -8,7 +8,7 @@ from collections.abc import Iterator
 class SegmentPins:
     """Tracks the oldest journal segment that each database's log needs.
 
-    It and all later segments must not be deleted.
+    That segment and all later ones must not be deleted.
     """
 
     def __init__(self) -> None:

@@ -22,7 +22,9 @@ _FILE_NAME_PATTERN: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|chec
 
 
 def quarantine_journal_files(files: FileSystem, directory: Path) -> None:
-    """Link the journal's segments and checkpoint into its quarantine, durably. Repeating this after a crash is safe.
+    """Preserve a corrupt journal's segments and checkpoint by hard-linking them into its quarantine folder.
+
+    The links are durable. Repeating this after a crash is safe.
 
     Raises:
         StorageFull: The disk has no space for the links.

@@ -196,7 +196,10 @@ class JournalRecovery:
         )
 
     def _finish_log_replays(self, encoder: RecordEncoder) -> None:
-        """Truncate each log that ends in an incomplete entry, and record each newly discarded log."""
+        """End the replay of each log, and truncate its last entry if that is incomplete.
+
+        Adds a journal record to `encoder` for each truncation, and for each log newly discarded as corrupt.
+        """
         for state in self.recovered_logs.values():
             state.finish_replay()
             tail = state.stored_log.log_index.last_entry_position

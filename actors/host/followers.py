@@ -38,7 +38,7 @@ PrimariesGetter = Callable[[], Iterable[Primary]]
 
 
 class FollowerMonitor:
-    """Monitors the followers of a host's primaries, with one heartbeat per follower for all of its databases."""
+    """Monitors the followers of all primaries in one host actor, with one shared heartbeat per follower."""
 
     def __init__(self, host: ActorService, primaries: PrimariesGetter) -> None:
         self._host, self._get_primaries = host, primaries
@@ -50,7 +50,7 @@ class FollowerMonitor:
         return tuple(name for name, one in self._heartbeats.items() if one.is_silent)
 
     async def run(self) -> None:
-        """Keep a heartbeat running to each follower that the host's primaries use, until cancelled."""
+        """Keep a heartbeat running to each follower that this host actor's primaries use, until cancelled."""
         try:
             while True:
                 replicators = _iter_replicators(self._get_primaries)
@@ -70,9 +70,9 @@ class FollowerMonitor:
 
 
 class _FollowerHeartbeat:
-    """Pings one follower for all primaries of a host.
+    """Pings one follower on behalf of all primaries in a host actor.
 
-    The primaries repair the follower's logs when it responds again, or replace the follower if it stays silent.
+    The primaries repair the follower's logs when it responds again, or replace it if it stays silent.
     """
 
     def __init__(self, host: ActorService, name: str, primaries: PrimariesGetter) -> None:
@@ -180,7 +180,10 @@ class _FollowerHeartbeat:
                 await asyncio.sleep(PAUSE_BETWEEN_LOG_REPAIRS_SECONDS)
 
     def _replicators_using_follower(self) -> list[tuple[Replicator, str]]:
-        """Return the replicators that use this follower, each with the follower's incarnation in that database."""
+        """Return the replicator of each primary that uses this follower, with the id of the follower's log for it.
+
+        That id is the follower's incarnation in the primary's database.
+        """
         return [
             (replicator, member.incarnation)
             for replicator in _iter_replicators(self._get_primaries)

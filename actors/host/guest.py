@@ -20,7 +20,7 @@ PrimaryOrReplica = Primary | Replica
 
 
 class GuestState(enum.IntEnum):
-    """The lifecycle states of a guest, in order. A restart creates a new `Guest` object."""
+    """The lifecycle states of a hosted primary or replica, in order. A restart creates a new `Guest` object."""
 
     WAITING_TO_START = enum.auto()
     """The guest is assigned to the host, and has not started."""
@@ -32,7 +32,7 @@ class GuestState(enum.IntEnum):
 
 
 class Guest:
-    """A primary or replica that runs inside a host, from its assignment until it stops.
+    """A primary or replica that runs inside a host actor, from when the registry assigns it until it stops.
 
     Attributes:
         assignment_version: The version of the newest assignment that named this guest.
@@ -79,7 +79,10 @@ class Guest:
             self.service.fence()
 
     async def stop(self) -> None:
-        """Wait for the fenced service's threads, close its files and release its directory."""
+        """Wait for the primary's or replica's threads, close its files and unlock its directory.
+
+        Call `fence` first.
+        """
         if self.service is not None:
             await self.service.stop()
         self.state, self.service = GuestState.STOPPED, None
@@ -87,9 +90,9 @@ class Guest:
 
 
 class GuestEnvironment:
-    """The `ActorEnvironment` of a guest.
+    """The `ActorEnvironment` of a guest: a primary or replica that runs inside a shared host actor.
 
-    A call that would end a dedicated actor's process stops only this guest, and leaves the host running.
+    A call that would end a dedicated actor's process stops only this guest. The host actor keeps running.
     """
 
     def __init__(self, host: ActorEnvironment, ended: Callable[[BaseException | None], None]) -> None:
@@ -97,7 +100,7 @@ class GuestEnvironment:
 
     @property
     def peers(self) -> PeerActorClient:
-        """The interface for calls to other actors, which all guests of the host share."""
+        """The client for calls to other actors, which all primaries and replicas in the host actor share."""
         return self._host_environment.peers
 
     def node_address(self) -> str:
@@ -105,22 +108,22 @@ class GuestEnvironment:
         return self._host_environment.node_address()
 
     async def ensure_spare_worker_process(self, mark: Path) -> None:
-        """Do nothing. A guest restarts inside a host, so it needs no spare worker process."""
+        """Do nothing. A hosted primary or replica restarts inside a host actor, so it needs no spare Ray worker."""
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
-        """Ignore the metric, because the host reports the totals of its guests."""
+        """Ignore the metric, because the host actor reports the totals of its primaries and replicas."""
 
     def start_log_file(self, folder: Path, actor: str) -> None:
-        """Do nothing, because the guest writes to the log file that its host has opened."""
+        """Do nothing, because a hosted primary or replica writes to its host actor's log file."""
 
     def request_exit(self) -> None:
-        """Stop this guest. The host keeps running."""
+        """Stop this hosted primary or replica. The host actor keeps running."""
         self._on_guest_ended(None)
 
     def exit(self) -> None:
-        """Stop this guest. The host's process does not exit."""
+        """Stop this hosted primary or replica. The host process does not exit."""
         self._on_guest_ended(None)
 
     def crash(self, error: BaseException) -> None:
-        """Stop this guest after a fault. It is fenced by the time this method returns."""
+        """Stop this hosted primary or replica after a fault. It is fenced by the time this method returns."""
         self._on_guest_ended(error)

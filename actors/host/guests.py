@@ -43,13 +43,14 @@ RESTART_BACKOFF_RESET_SECONDS: Final = 60.0
 
 
 class GuestSupervisor:
-    """Starts and stops the guests of one host. Call all methods on the event loop.
+    """Starts and stops the guests of one host actor: the primaries and replicas that run inside it.
 
-    Invariant: at most one service of each name is open, because SQLite shares the locks of a file within a process.
+    Call all methods on the event loop. At most one guest of each name is open at a time, because SQLite
+    shares the locks of a file within a process.
 
     Attributes:
-        pending_registry_sync_id: The number of the host's open request for a complete list of its guests, or 0.
-        stuck_guest_names: The names of the guests that cannot stop, because a thread still uses their files.
+        pending_registry_sync_id: The number of the open request to the registry for all assignments, or 0.
+        stuck_guest_names: The guests that cannot stop, because a thread still uses their files.
         stopped_guest_count: The number of guests that have stopped.
     """
 
@@ -74,7 +75,7 @@ class GuestSupervisor:
         return len(self._assigned_guests)
 
     def running_guests(self) -> Iterator[PrimaryOrReplica]:
-        """Yield the `Primary` or `Replica` object of each running guest."""
+        """Yield each `Primary` and `Replica` that is running in this host actor."""
         for guest in [*self._assigned_guests.values()]:
             if guest.state is GuestState.RUNNING and guest.service is not None:
                 yield guest.service
@@ -89,9 +90,9 @@ class GuestSupervisor:
         return guest.service if guest is not None and guest.state is GuestState.RUNNING else None
 
     async def wait_for_running_guest(self, name: str) -> PrimaryOrReplica | None:
-        """Return the named primary or replica, or None.
+        """Return the named primary or replica, or None if it is not running in this host actor.
 
-        Wait up to `ACTOR_CALL_TIMEOUT_SECONDS` if it has not started yet.
+        Waits up to `ACTOR_CALL_TIMEOUT_SECONDS` if it is assigned here but has not started yet.
         """
         guest = self._assigned_guests.get(name)
         if self.find_running_guest(name) is None and guest is not None:
@@ -103,7 +104,10 @@ class GuestSupervisor:
     # Assignments
 
     async def apply_assignments(self, change: HostAssignments) -> None:
-        """Apply the registry's assignments, and wait for closed guests to stop. Raise `Unreachable` if one is stuck."""
+        """Start and stop hosted primaries and replicas as the registry says, and wait for the stops to finish.
+
+        Raises `Unreachable` if one does not stop within `STUCK_SECONDS`.
+        """
         if change.version > self._ignore_assignments_through_version:
             self._open_and_close_guests(change)
         elif not change.is_complete_list:  # the change may be missing here if only its record was dropped
@@ -223,9 +227,9 @@ class GuestSupervisor:
     # Stopping
 
     def _on_guest_ended(self, guest: Guest, error: BaseException | None) -> None:
-        """Stop a guest that has crashed or exited, and schedule a request to restart it.
+        """Stop a hosted primary or replica that crashed or exited, and later ask the registry to restart it.
 
-        Ignore a late call from an earlier guest with the same name.
+        Ignores a late call from an earlier instance with the same name.
         """
         if guest.state is not GuestState.RUNNING:
             return
@@ -281,13 +285,16 @@ class GuestSupervisor:
         self._notify_registry()
 
     def fence(self) -> None:
-        """Fence every guest, and ignore all further assignments."""
+        """Make every hosted primary and replica stop serving at once, and ignore the registry's later assignments."""
         self._ignore_assignments_through_version = 1 << 62
         for name in [*self._assigned_guests]:
             self._stop_guest(self._assigned_guests.pop(name))
 
     async def stop(self) -> None:
-        """Stop every guest. A guest whose statement cannot be interrupted keeps the lock on its directory."""
+        """Stop every hosted primary and replica.
+
+        One whose SQL statement cannot be interrupted keeps the lock on its directory.
+        """
         self.fence()
         if self._stop_tasks:
             await asyncio.wait(self._stop_tasks, timeout=limits.DATABASE_CLOSE_TIMEOUT_SECONDS)

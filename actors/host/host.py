@@ -36,14 +36,16 @@ _RESERVED_FILE_DESCRIPTORS: Final = 256
 
 
 class Host(ActorService):
-    """An actor that runs the primaries and replicas that the registry assigns to it. It starts with none.
+    """An actor that runs the primaries and replicas that the registry assigns to it, called its guests.
+
+    It starts with none.
 
     Args:
         name: The actor's name.
-        region: The region of the host and of its guests.
+        region: The region of this actor and of its guests.
         settings: The system's settings.
-        environment: The cluster.
-        descriptors: The number of file descriptors that the guests may use. By default the host has its own process.
+        environment: The actor's interface to the cluster.
+        descriptors: How many file descriptors the guests may use. By default, nearly all of the process's.
     """
 
     def __init__(
@@ -69,14 +71,17 @@ class Host(ActorService):
         self.spawn(self._release_memory_periodically())
 
     async def assign(self, change: HostAssignments) -> None:
-        """Start and stop guests as the registry says. Return once the closed guests have released their directories."""
+        """Start and stop hosted primaries and replicas as the registry says.
+
+        Returns once those that were closed have unlocked their directories.
+        """
         await self.guests.apply_assignments(change)
 
     async def report(self, seconds: float, kept: Collection[str] = ()) -> HostReport:
-        """Return the host's load and health report after `seconds`, or as soon as the registry must act.
+        """Return this host actor's load and health after `seconds`, or earlier if the registry must act.
 
-        `kept` names guests that the registry cannot close for now. The list of idle guests leaves them out, because
-        they would take the places of others.
+        `kept` names the primaries and replicas that the registry cannot close for now. The report's list of
+        idle ones has a size limit, so it leaves them out.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -94,16 +99,16 @@ class Host(ActorService):
         )
 
     async def changed_bookmarks(self, source: str, version: int) -> GuestBookmarks:
-        """Return the log position of each guest whose position changed since the caller's last call.
+        """Return the log positions of hosted primaries and replicas that changed since the caller's last call.
 
         `source` and `version` come from the response to that call.
         """
         return self._bookmark_reporter.changes_since(source, version, self.guests.running_guests())
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:
-        """Call a method of the named guest, as Ray would call it on a dedicated actor.
+        """Call a method of the named hosted primary or replica, as Ray would call it on a dedicated actor.
 
-        Return `GuestMissing` if that guest does not run in this host.
+        Returns `GuestMissing` if it does not run in this host actor.
         """
         service = await self.guests.wait_for_running_guest(actor)
         return GuestMissing() if service is None else await getattr(service, method)(*arguments)
@@ -113,7 +118,7 @@ class Host(ActorService):
         return self.guests.find_running_guest(actor)
 
     async def status(self) -> ActorStatus:
-        """Return the host's state with the totals and problems of its guests."""
+        """Return this host actor's status, with the totals and problems of its primaries and replicas."""
         own = ActorStatus(
             self.name,
             "host",
@@ -128,32 +133,41 @@ class Host(ActorService):
         return self._guest_monitor.summarize_host_status(own)
 
     async def busiest_guest_statuses(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
-        """Return the status of the busiest guests that match `pattern`, and of those of the named databases."""
+        """Return the statuses of the busiest hosted primaries and replicas whose databases match `pattern`.
+
+        Those of the databases in `names` are always included.
+        """
         return await self._guest_monitor.busiest_guest_statuses(self.guests.running_guests(), pattern, names)
 
     async def queries(self) -> list[QueryInFlight]:
-        """Return the queries in progress of all guests."""
+        """Return the queries in progress on all hosted primaries and replicas."""
         return [query for guest in self.guests.running_guests() for query in await guest.queries()]
 
     async def flush(self) -> dict[str, str]:
-        """Upload the committed writes of all running primaries. Return the reasons for failures, by guest."""
+        """Upload the committed writes of all running primaries to cold storage.
+
+        Returns the reason for each failure, by the primary's name.
+        """
         return await flush_all_primaries(self._running_primaries())
 
     def fence(self) -> None:
-        """Stop serving at once, in the host and in all its guests."""
+        """Make this host actor and all its primaries and replicas stop serving at once."""
         self.guests.fence()
         super().fence()
 
     async def stop(self) -> None:
-        """Stop the guests while they can still release their leases, then the host."""
+        """Stop the hosted primaries and replicas, and then this host actor.
+
+        In this order, the primaries can still release their leases.
+        """
         await self.guests.stop()
         await super().stop()
         await self._process_context.stop()
 
     def _current_guest_capacity(self) -> int:
-        """Return how many guests the host can hold.
+        """Return how many primaries and replicas this host actor can hold.
 
-        The number is reduced while the guests' buffers exceed their budget, so that idle guests hibernate.
+        The number is reduced while their buffers exceed the memory budget, so that idle ones hibernate.
         """
         buffer_bytes = sum(one.memory_bytes for one in self.guests.running_guests())
         if buffer_bytes <= GUEST_BUFFER_BUDGET_BYTES:
@@ -169,9 +183,10 @@ class Host(ActorService):
             await self._guest_monitor.refresh_due_guest_statuses(self.guests.running_guests())
 
     async def _release_memory_periodically(self) -> None:
-        """Periodically return the memory of closed guests to the operating system.
+        """Periodically return the memory of stopped primaries and replicas to the operating system.
 
-        glibc keeps freed memory in the arena of the thread that allocated it, and the next guest may use another.
+        glibc keeps freed memory in the arena of the thread that allocated it. The next primary or replica may
+        use another arena.
         """
         closed = 0
         while True:

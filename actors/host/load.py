@@ -24,7 +24,7 @@ GuestRanking = tuple[tuple[str, float], ...]
 
 
 class LoadSampler:
-    """Ranks guests by their idle time and by their rate of queries."""
+    """Ranks a host actor's primaries and replicas by their idle time and by their rate of queries."""
 
     def __init__(self) -> None:
         self._last_sampled_at = boottime()
@@ -34,7 +34,10 @@ class LoadSampler:
     def sample(
         self, services: Iterable[PrimaryOrReplica], kept: Container[str]
     ) -> tuple[GuestRanking, GuestRanking]:
-        """Return two rankings: the longest idle guests, except those in `kept`, and the busiest guests."""
+        """Return two rankings of the hosted primaries and replicas: by idle seconds, and by queries per second.
+
+        The first leaves out those named in `kept`.
+        """
         running = [*services]
         idle = (
             (one.name, seconds)
@@ -64,7 +67,10 @@ def _top_guests(count: int, pairs: Iterable[tuple[str, float]]) -> GuestRanking:
 
 
 class BookmarkReporter:
-    """Tells the routing actor which guests' log positions have changed, so that it can compute replica lag."""
+    """Reports the changed log positions of a host actor's primaries and replicas.
+
+    The routing actor computes replica lag from them.
+    """
 
     def __init__(self) -> None:
         self._reporter_id, self._report_version = token_hex(8), 0
@@ -73,9 +79,9 @@ class BookmarkReporter:
     def changes_since(
         self, source: str, version: int, services: Iterable[PrimaryOrReplica]
     ) -> GuestBookmarks:
-        """Return the guests' log positions that changed since the previous response.
+        """Return the log positions of hosted primaries and replicas that changed since the previous response.
 
-        A caller that missed that response gets the position of every guest.
+        A caller whose `source` and `version` are not from that response gets all positions.
         """
         before = (
             self._reported_positions if (source, version) == (self._reporter_id, self._report_version) else {}

@@ -24,9 +24,9 @@ MAX_LISTED_BUSIEST_GUESTS: Final = 100
 
 
 class GuestMonitor:
-    """Collects the status of a host's guests.
+    """Collects the statuses of the primaries and replicas in one host actor.
 
-    It checks mainly those that are active, starting or unhealthy, so that idle guests cost almost nothing.
+    It checks mainly those that are active, starting or unhealthy, so that idle ones cost almost nothing.
     """
 
     def __init__(self) -> None:
@@ -36,14 +36,18 @@ class GuestMonitor:
         self._max_replica_lag_ms = 0.0
 
     def _statuses_excluding_new_guests(self) -> list[ActorStatus]:
-        """Return the last status of each guest that was checked more than once.
+        """Return the last status of each hosted primary or replica that was checked more than once.
 
-        Guests that have just started are left out, because a busy host always has some.
+        Those that have just started are left out, because a busy host actor always has some.
         """
         return [status for one, status in self._last_statuses.items() if one not in self._new_guests]
 
     def summarize_host_status(self, host: ActorStatus) -> ActorStatus:
-        """Return the host's status with its guests' problems, total sizes, largest lag and weakest quorum added."""
+        """Return the host actor's status with a summary of its primaries and replicas added.
+
+        The summary has their problems, total sizes and largest lag, and the follower counts of the primary
+        that is closest to losing its quorum.
+        """
         guests = self._last_statuses.values()
         primaries = (one for one in self._statuses_excluding_new_guests() if one.needed)
         weakest = min(primaries, key=lambda one: one.answering - one.needed, default=host)
@@ -62,7 +66,10 @@ class GuestMonitor:
     async def busiest_guest_statuses(
         self, services: Iterable[PrimaryOrReplica], pattern: str, names: Collection[str]
     ) -> list[ActorStatus]:
-        """Return the status of the busiest guests whose databases match `pattern`, and of the databases in `names`."""
+        """Return the statuses of the busiest hosted primaries and replicas whose databases match `pattern`.
+
+        Those of the databases in `names` are always included.
+        """
 
         def rank(one: PrimaryOrReplica) -> tuple[int, float]:
             last = self._last_statuses.get(one)
@@ -77,7 +84,7 @@ class GuestMonitor:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """The guests' problems at the last status check. A problem that several guests have appears once."""
+        """The problems of the hosted primaries and replicas at the last check. A shared problem appears once."""
         guests_of: dict[str, list[str]] = {}
         for status in self._statuses_excluding_new_guests():
             for problem in status.problems:
@@ -91,7 +98,10 @@ class GuestMonitor:
         return (*lines[:_MAX_LISTED_PROBLEMS], *(more if hidden > 0 else ()))
 
     async def refresh_due_guest_statuses(self, services: Iterable[PrimaryOrReplica]) -> None:
-        """Check the status of the guests that are due, and log what has changed."""
+        """Read the status of each active, new or unhealthy hosted primary or replica, and log what has changed.
+
+        Each call also reads a few idle ones, in turn.
+        """
         running = dict.fromkeys(one for one in services if not one.is_fenced)
         self._last_statuses = {one: status for one, status in self._last_statuses.items() if one in running}
         due = dict.fromkeys([*self._last_statuses][:_IDLE_GUESTS_PER_STATUS_CHECK])
@@ -119,6 +129,6 @@ class GuestMonitor:
 
 
 async def _copy_guest_status(guest: PrimaryOrReplica) -> ActorStatus:
-    """Return a guest's status with a copy of its counters, which would otherwise keep changing."""
+    """Return a primary's or replica's status with a copy of its counters, which would otherwise keep changing."""
     status = await guest.status()
     return msgspec.structs.replace(status, work=msgspec.structs.replace(status.work))

@@ -274,7 +274,10 @@ class LocalSystem:
             ) from error
 
     async def stop(self) -> None:
-        """Stop all actors, callers first and followers last. Then unlock the data directory."""
+        """Stop all actors, and then unlock the data directory.
+
+        Actors stop before those that they call, so the followers stop last.
+        """
         self._is_stopping = True
         self._restart_scheduler.cancel_all()
         for name in [
@@ -318,7 +321,7 @@ class _LocalActorEnvironment:
         self._system.crash_and_restart_actor(self._actor_name, self, error)
 
     async def replace_registry(self, node: str) -> None:
-        """Do nothing, because there is no other node."""
+        """Do nothing, because a local system has no other node on which to restart the registry."""
 
     async def store_routing_policy(self, policy: bytes) -> None:
         """Do nothing, because the routing actor keeps the policy in memory and lives as long as the system."""

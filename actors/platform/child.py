@@ -70,17 +70,17 @@ class Pipe(Protocol):
     """
 
     def send(self, data: bytes | bytearray | memoryview) -> int:
-        """Send some of the data, and return the number of bytes."""
+        """Send some of the data, and return the number of bytes sent."""
         ...
 
     def receive(self, size: int) -> bytes:
-        """Return up to `size` of the bytes that have arrived, if any."""
+        """Return up to `size` bytes from the other process, or no bytes if none arrive in time."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class MessageCodec(Generic[ReceivedMessageT]):
-    """The encoder, decoder and size limit for one end of a `MessageChannel`, which receives messages of type `ReceivedMessageT`.
+    """The encoder, decoder and size limit for one end of a `MessageChannel`.
 
     Attributes:
         max_message_bytes: The size of the largest message that this end accepts.

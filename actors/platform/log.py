@@ -151,7 +151,7 @@ def start_logging(folder: Path, actor: str) -> None:
 
 
 def flush_log_before_exit(seconds: float) -> None:
-    """Wait up to `seconds` for the last lines to be written. Call this before the process exits."""
+    """Wait up to `seconds` for queued log lines to be written. Call this before the process exits."""
     for one in _log_queue_listeners:
         ending = threading.Thread(target=one.stop, daemon=True)
         ending.start()

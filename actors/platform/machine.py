@@ -225,9 +225,10 @@ def token_hex(size: int) -> str:
 
 
 def socket_temp_directory(path_bytes: int) -> str:
-    """Return a temporary directory whose path is short enough for a Unix socket's path of `path_bytes` more bytes.
+    """Return a temporary directory whose path is short enough to hold Unix sockets.
 
-    The default directory of macOS is too long for the sockets of a Ray node.
+    `path_bytes` is the length that a socket's path adds to the directory's. The default directory of macOS
+    is too long for the sockets of a Ray node.
     """
     default = tempfile.gettempdir()
     return default if len(os.fsencode(default)) + 1 + path_bytes <= _MAX_SOCKET_PATH_BYTES else "/tmp"

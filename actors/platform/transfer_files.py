@@ -20,7 +20,7 @@ _DIGEST_BYTES: Final = 16
 
 @contextlib.contextmanager
 def translate_file_errors(path: Path) -> Generator[None]:
-    """Convert an OSError on a temporary file into `StorageFull` or `Unreachable`."""
+    """Convert a temporary file's `OSError` into `StorageFull` if space ran out, or else `Unreachable`."""
     try:
         yield
     except OSError as error:

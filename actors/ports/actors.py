@@ -30,10 +30,13 @@ class CommonActorMethods(Protocol):
 
 
 class PrimaryMethods(CommonActorMethods, Protocol):
-    """The administrative methods of a primary. A method that takes a database id rejects any other database."""
+    """The administrative methods of a primary.
+
+    A method that takes a database id fails if that is not the id of this primary's database.
+    """
 
     async def bookmark_at_time(self, database_id: str, time_us: int, /) -> str:
-        """Return the bookmark for a point in time."""
+        """Return the bookmark (log position) of the database's state at a Unix time in microseconds."""
 
     async def time_travel_span(self, database_id: str, /) -> TimeSpan:
         """Return the oldest and the newest state of the database that time travel can read."""
@@ -57,7 +60,10 @@ class PrimaryMethods(CommonActorMethods, Protocol):
         """Replace one of the database's followers. Return the new follower, or "" if `follower` is not a member."""
 
     async def resolve_follower_conflicts(self, others: Sequence[str], /) -> list[str]:
-        """Accept the loss of committed entries that this primary's log lacks. Return messages for the operator."""
+        """Reset the followers whose logs conflict with this primary's. Return messages for the operator.
+
+        This accepts the loss of any committed entries that the primary's log lacks.
+        """
 
     async def resolve_cold_storage_conflict(self, take: bool, /) -> list[str]:
         """Report a conflicting history in cold storage or, with `take`, supersede it with this primary's history.
@@ -67,10 +73,10 @@ class PrimaryMethods(CommonActorMethods, Protocol):
 
 
 class HostMethods(CommonActorMethods, Protocol):
-    """The methods of a host that the routing actor calls."""
+    """The methods that the routing actor calls on a host actor, which runs many primaries and replicas."""
 
     async def changed_bookmarks(self, source: str, version: int, /) -> GuestBookmarks:
-        """Return the hosted actors' bookmarks that changed since the caller's previous poll.
+        """Return the log positions of the hosted primaries and replicas that changed since the last poll.
 
         `source` and `version` are copied from the response to that poll.
         """
@@ -109,10 +115,10 @@ class RegistryMethods(Protocol):
         """Return up to `limit` databases whose names match a GLOB pattern and sort after `after`."""
 
     async def locate(self, actor: str, /) -> str:
-        """Return the host of a primary or replica, or "" if it is not hosted."""
+        """Return the name of the host actor that runs a primary or replica, or "" if none does."""
 
     async def locate_hosts_of_actors(self, actors: Sequence[str], /) -> list[str]:
-        """Return the host of each primary or replica, or "" for one that is not hosted."""
+        """Return the name of the host actor that runs each primary or replica, or "" where none does."""
 
     async def overview(self) -> SystemOverview:
         """Return the actors that should run, and the number of node failures that the system tolerates."""
@@ -137,13 +143,13 @@ class RegistryMethods(Protocol):
         """Return a database, and create it if it does not exist."""
 
     async def wake(self, name: str, /) -> DatabaseEntry:
-        """Return a database, and start its primary if it hibernates."""
+        """Start a database's primary if the database is hibernating, and return its catalogue entry."""
 
     async def replicate(self, name: str, replication: str, database_id: str = "", /) -> DatabaseEntry:
         """Set the regions in which a database has read replicas."""
 
     async def set_placement(self, name: str, placement: str, database_id: str = "", /) -> DatabaseEntry:
-        """Set a database's `PlacementMode`."""
+        """Set a database's `PlacementMode`: dedicated actors, shared host actors, or an automatic choice."""
 
     async def delete(self, name: str, database_id: str = "", /) -> None:
         """Delete a database."""
@@ -194,7 +200,7 @@ class InternalRegistryMethods(Protocol):
         """
 
     async def record_members(self, database_id: str, members: Members) -> None:
-        """Durably record a database's members, which its next primary contacts first."""
+        """Durably record which followers hold a database's log. Its next primary contacts them first."""
 
     async def members_of(self, database_id: str) -> Members | None:
         """Return a database's last recorded members, or None if the database is unknown. They may be out of date.
@@ -203,9 +209,7 @@ class InternalRegistryMethods(Protocol):
         """
 
     async def find_former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
-        """Return the ids, among `database_ids`, of the databases that certainly no longer have the follower as a
-        member.
-        """
+        """Return the ids in `database_ids` of the databases whose membership the follower has certainly left."""
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
         """Ask to hibernate an idle database. Return whether its actors were stopped."""

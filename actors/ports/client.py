@@ -36,7 +36,7 @@ class ClusterBackend(Protocol):
     def flush_to_cold_storage(self) -> str:
         """Upload acknowledged writes to cold storage if `close` will stop the system.
 
-        Return a warning, or "". Blocks.
+        Blocks until the upload ends. Return a warning message if it fails, and "" otherwise.
         """
 
     def close(self) -> None:
@@ -176,4 +176,4 @@ class ReplicaReader(Protocol):
         """
 
     def close(self) -> None:
-        """Close the file."""
+        """Close this process's handle on the replica's database file."""

@@ -32,7 +32,7 @@ class ActorProcessState(msgspec.Struct, frozen=True):
 
 
 class DiskScanResult(msgspec.Struct, frozen=True):
-    """The result of scanning the nodes' disks for followers.
+    """The result of scanning the nodes' disks for the journals that followers have stored there.
 
     Attributes:
         follower_sites: The current or last location of each follower.
@@ -59,10 +59,10 @@ class Cluster(Protocol):
     async def start_host(
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
     ) -> None:
-        """Start a host on `node` if that node is alive, and otherwise in its region. See `start_primary`."""
+        """Start a host actor on `node` if that node is alive, or else in its region. See `start_primary`."""
 
     async def host_names(self) -> Sequence[str]:
-        """Return the names of all hosts, including those that await a restart."""
+        """Return the names of all host actors, including those that await a restart."""
 
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
@@ -115,10 +115,10 @@ class Cluster(Protocol):
         spare: bool,
         scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
     ) -> DiskScanResult:
-        """Scan the nodes' disks for followers, and start the followers that are not at their location in `sites`.
+        """Scan the nodes' disks for follower journals, and start the followers that are new or have moved.
 
-        Also start followers on further nodes that raylite needs. With `spare`, start new followers until five are
-        present.
+        `sites` holds the locations known so far. Also start followers on further nodes that raylite needs.
+        With `spare`, start new followers until five are present.
         """
 
     async def store_registry_members(self, members: Members) -> None:
@@ -134,9 +134,9 @@ class Cluster(Protocol):
         """Return the names of all HTTP gateways."""
 
     async def move_gateway(self, name: str, node: str) -> None:
-        """Stop an HTTP gateway after its pending requests.
+        """Move an HTTP gateway: start a replacement on `node` if one is needed, and stop the old gateway.
 
-        If it needs a replacement, start the replacement on `node`.
+        The old gateway finishes its pending requests first.
         """
 
 
@@ -183,13 +183,22 @@ class RoutingEnvironment(Protocol):
         """The object through which this actor finds and calls the others."""
 
     async def replace_registry(self, node: str) -> None:
-        """If the registry runs on this node, kill it and start another elsewhere. Raises `Unreachable`."""
+        """If the registry runs on `node`, kill it and start another, on a different node if possible.
+
+        Raises `Unreachable` if the cluster does not respond.
+        """
 
     async def store_routing_policy(self, policy: bytes) -> None:
-        """Store a pickled routing policy for this actor's next process. Raises `Unreachable`."""
+        """Store a pickled routing policy, so that it survives a restart of the routing actor.
+
+        Raises `Unreachable` if the cluster does not respond.
+        """
 
     async def load_routing_policy(self) -> bytes:
-        """Return the stored routing policy, or b"". Raises `Unreachable`."""
+        """Return the pickled routing policy, or b"" if none is stored.
+
+        Raises `Unreachable` if the cluster does not respond.
+        """
 
     def crash(self, error: BaseException) -> None:
         """End the routing actor after a fault, and have it restarted."""

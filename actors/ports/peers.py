@@ -64,7 +64,10 @@ class PeerActorClient:
         *arguments: object,
         seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> Any:
-        """Call a method of any actor, hosted or not. Ask the registry only if a primary or replica has moved."""
+        """Call a method of the named actor, directly or through the host actor that runs it.
+
+        The registry is asked for the location only if a primary or replica has moved.
+        """
         cached = self.host_of(actor)
         try:
             return await route_calls_through_host(self.call_actor_process, cached)(
@@ -87,21 +90,21 @@ class PeerActorClient:
     # The hosts of guests
 
     def remember_host(self, actor: str, host: str) -> None:
-        """Record where a primary or replica runs. The host of a dedicated actor is ""."""
+        """Cache which host actor runs a primary or replica. Use "" for one that has its own process."""
         self._host_by_actor.put(actor, host)
 
     def host_of(self, actor: str) -> str:
-        """Return the last known host of a primary or replica, or ""."""
+        """Return the name of the host actor last known to run a primary or replica, or "" if there is none."""
         return self._host_by_actor.get(actor, "")
 
     async def locate_actor_process(self, actor: str, *, refresh: bool) -> str:
-        """Return the host of a primary or replica, or its own name if it is dedicated. Never raises.
+        """Return the name of the Ray actor that runs a primary or replica: its host actor's, or else its own.
 
-        Without `refresh`, or if the registry does not respond, the result is the last known location. Use this method
-        on one event loop only.
+        Without `refresh`, or if the registry does not respond, the result is the last known location. Never
+        raises. Use this method on one event loop only.
 
-        Lookups share calls to the registry. Hundreds of replicas lose their primaries together when a host dies, and
-        a call for each would starve the registry.
+        Lookups share calls to the registry. Hundreds of replicas lose their primaries together when a host
+        actor dies, and a call for each would starve the registry.
         """
         if refresh or actor not in self._host_by_actor:
             self._actors_to_look_up[actor] = None
@@ -146,7 +149,7 @@ class PeerActorClient:
         return await self.request_endpoint(actor)
 
     async def request_endpoint(self, actor: str) -> Endpoint:
-        """Ask an actor once where it listens. Raises `Unreachable`."""
+        """Ask an actor once for its network endpoint. Raises `Unreachable` if it does not respond."""
         return await make_actor_proxy(
             CommonActorMethods, self.call, actor, limits.CONNECT_TIMEOUT_SECONDS
         ).endpoint()
@@ -169,7 +172,10 @@ class PeerActorClient:
             await self.call(REGISTRY_ACTOR_NAME, "report_primary_missing", database)
 
     async def report_unresponsive_primaries(self, database_ids: Sequence[str]) -> Sequence[str]:
-        """Report unresponsive primaries to the registry. Return the ids that belong to no database. Never raises."""
+        """Tell the registry which databases have unresponsive primaries. Never raises.
+
+        Return the reported database ids that the registry does not know.
+        """
         try:
             unknown: Sequence[str] = await self.call(
                 REGISTRY_ACTOR_NAME, "report_unresponsive_primaries", tuple(database_ids)

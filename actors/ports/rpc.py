@@ -27,7 +27,7 @@ class ActorCall(Protocol):
     def __call__(
         self, actor: str, method: str, /, *arguments: object, seconds: float = ...
     ) -> Awaitable[Any]:
-        """Return the method's result within `seconds`."""
+        """Call a method of the named actor and return its result. The call times out after `seconds`."""
 
 
 def make_actor_proxy(
@@ -52,7 +52,7 @@ class _ActorProxy:
 
 
 def route_calls_through_host(call: ActorCall, host: str) -> ActorCall:
-    """Return an `ActorCall` that reaches a hosted primary or replica through `host`.
+    """Return an `ActorCall` that reaches a primary or replica through the host actor named `host`.
 
     If `host` is "", return `call` unchanged.
     """

@@ -96,7 +96,7 @@ class ArchiveMaintenance:
         self._schedule_inspection(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
 
     def on_archive_repaired(self) -> None:
-        """Record that a snapshot of the live database has replaced an unreadable history."""
+        """Clear the last snapshot error, now that a snapshot of the live database has repaired the archive."""
         self._snapshot_error = None
 
     async def run(self, on_retention: Callable[[], None]) -> None:

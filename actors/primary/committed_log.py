@@ -40,7 +40,7 @@ class CommittedLog:
         return response.chunks
 
     def newest_position(self) -> Bookmark:
-        """Return the newest committed entry."""
+        """Return the position of the newest committed log entry."""
         committed = self._replicator.core.commit_position
         assert committed is not None, "the takeover is complete"
         return committed

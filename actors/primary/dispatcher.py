@@ -47,7 +47,8 @@ from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query
 class QueryDispatcher:
     """Admits an open primary's queries, runs them on the read pool or the writer, and sends the responses.
 
-    All methods must be called on the event loop, except `position` and `counters`.
+    All methods must be called on the event loop, except `wait_for_position_seen_by_reads` and
+    `writer_change_counters`.
 
     Args:
         reader_extensions: The extensions of the read connections.
@@ -55,7 +56,8 @@ class QueryDispatcher:
         after_write: Called after each write job has run.
 
     Attributes:
-        rejects_queries_until: Until when new queries are rejected, because the primary is about to be stopped.
+        rejects_queries_until: The `boottime` until which new queries are rejected, because the primary is
+            about to be stopped.
     """
 
     def __init__(
@@ -197,14 +199,13 @@ class QueryDispatcher:
     async def drain(self, seconds: float, force: bool) -> bool:
         """Reject new queries with an error that clients retry, and wait for queries and transactions to end.
 
-        With `force`, wait only for work whose outcome a stop would leave unknown, such as a script or an import.
-        Transactions and cursors will be lost, and clients will repeat all other queries.
+        With `force`, wait only for work whose outcome a stop would leave unknown, such as a script or an
+        import. Transactions and cursors will be lost, and clients will repeat all other queries.
 
         Returns:
-            Whether all ended within `seconds`, and no cursor is open. If so, the primary admits queries again only
-            after `RESTART_AFTER_QUIESCE_SECONDS`, in case it has not been stopped by then. Otherwise it admits them
-                again at
-            once.
+            True if the work ended within `seconds` and, without `force`, no cursor is open. Queries are then
+            rejected for another `RESTART_AFTER_QUIESCE_SECONDS`, in which the primary should be stopped.
+            After False, queries are admitted again at once.
         """
         self._running_drain_count += 1
         try:
@@ -254,7 +255,7 @@ class QueryDispatcher:
                 self.fail_request(request, Unreachable(f"database {self._database_name!r}", reason))
 
     async def close(self) -> None:
-        """Stop, close the read connections and wait for the writer's running job. Safe to repeat."""
+        """Fail all requests, close the read connections, and wait for the running write job. Safe to repeat."""
         self.stop()
         await self.read_pool.close()
         await self.writer.interrupt_and_wait()

@@ -21,9 +21,10 @@ from raylite.policies.system import Settings, primary_or_replica_directory
 
 
 async def supply_commit_evidence(takeover: Takeover, service: ActorService, name: str) -> None:
-    """Tell a starting primary's takeover the newest entry that local files or cold storage prove to be committed.
+    """Find the newest log entry that is provably committed, and pass it to a starting primary's takeover.
 
-    Only a takeover that cannot trust its quorum needs this evidence. For any other, nothing is read.
+    The proof comes from local database files or cold storage. They are read only if the takeover cannot
+    trust its quorum of followers.
     """
     takeover.awaits_min_adoptable_position = True
     while takeover.adopted_log is None:

@@ -20,7 +20,10 @@ from raylite.policies.quorum import Member
 
 
 class LogReader:
-    """Reads a primary's log from its followers. `link` returns the link to a follower, and connects if necessary."""
+    """Reads a primary's log back from its followers.
+
+    The callback `link` returns the reconnecting link to a follower, and creates that link if necessary.
+    """
 
     def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
         self._primary_core, self._get_follower_link = core, link

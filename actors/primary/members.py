@@ -33,9 +33,10 @@ _NO_SPARE_FOLLOWER_ADVICE: Final = (
 
 
 class _MembershipReviewTimer:
-    """Sets the intervals at which a background task checks for followers to rejoin or replace.
+    """Paces a background task that checks whether any follower must rejoin or be replaced.
 
-    On a hosted primary, which runs no timers while idle, the task also waits for the event `review_requested_event`.
+    A primary in a shared host actor runs no timers while idle, so there the task also waits for
+    `review_requested_event`.
     """
 
     def __init__(self, replicator: Replicator) -> None:
@@ -86,16 +87,16 @@ class FollowerReplacer:
                 await self._review_membership(leader)
 
     async def replace(self, follower: str, other: str) -> str:
-        """Replace a follower with `other`, or with the registry's choice if `other` is "".
+        """Replace `follower` with `other`, or with the registry's choice if `other` is "".
 
         Returns:
-            The name of the new follower, once it has caught up and the membership has changed. "" if `follower` was not
-                a member.
+            The name of the new follower, once it has caught up and the membership has changed.
+            "" if `follower` was not a member.
 
         Raises:
             NotAllowed: `other` is already a member.
-            Unreachable: There is no spare follower, or the replacement timed out. After a timeout it may still
-                complete.
+            Unreachable: There is no spare follower, or the replacement timed out. After a timeout it may
+                still complete.
         """
         before = self._follower_names()
         if follower not in before:

@@ -201,7 +201,10 @@ class Primary(ActorService):
     def _submit_query_on_hosted_primary(
         self, dispatcher: QueryDispatcher, query: Query, caller: Connection | None
     ) -> DeferredReply[Answer | Failure]:
-        """Submit a query on a hosted primary. For a read, renew the lease while the read runs."""
+        """Submit a query on a primary that runs in a shared host actor.
+
+        Such a primary lets its lease expire while idle, so the lease is renewed while a read runs.
+        """
         assert self.replicator is not None, "the dispatcher is created after the replicator"
         if query.only_reads or query.expect_read:
             self.replicator.renew_lease()
@@ -212,8 +215,9 @@ class Primary(ActorService):
             raise
 
     async def up(self) -> None:
-        """Return once the database is open, an attempt to open it has failed, or `ACTOR_START_TIMEOUT_SECONDS` have
-        passed.
+        """Wait until the database is open or an attempt to open it has failed.
+
+        Return after `ACTOR_START_TIMEOUT_SECONDS` at the latest.
         """
         await self._startup_gate.wait_until_open()
 
@@ -552,7 +556,8 @@ class Primary(ActorService):
     def _handle_corruption(self, generation: DatabaseFileGeneration, error: Exception) -> None:
         """Discard the corrupt database file and restart the primary.
 
-        If the file was just rebuilt, the corruption is in the log itself. Then only report it, unless a commit is lost.
+        If the file was just rebuilt, the corruption is in the log itself, so it is only reported. The primary
+        still restarts if its file holds a commit that has no log entry.
         """
         if (
             self._was_file_rebuilt_after_corruption
@@ -626,7 +631,10 @@ class Primary(ActorService):
         return leader.members
 
     async def _stop_and_upload_log(self, leader: Leader) -> Members:
-        """Stop serving, and return once cold storage has every acknowledged write. Raises `Unreachable`."""
+        """Stop serving, upload every acknowledged write to cold storage, and return the membership.
+
+        Raises `Unreachable` if the upload fails or times out.
+        """
         self._startup_gate.close()
         self._stop_queries()
         self._restart_after_quiesce_timer.start()
@@ -662,7 +670,7 @@ class Primary(ActorService):
 
     @property
     def position(self) -> Bookmark | None:
-        """The newest committed entry, or None until the takeover has succeeded."""
+        """The position of the newest committed log entry, or None until this primary has taken over the log."""
         return self.replicator.core.commit_position if self.replicator else None
 
     @property

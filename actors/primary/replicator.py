@@ -86,7 +86,7 @@ class Replicator:
     # Events from the database
 
     def replicate(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
-        """Replicate new chunks, which must be in log order."""
+        """Send newly written log chunks to the followers and replicas. The chunks must be in log order."""
         self._execute_effects(self.core.replicate(chunks, boottime()))
 
     def on_replay_finished(self) -> None:
@@ -136,9 +136,10 @@ class Replicator:
         self._execute_effects(self.core.renew_lease_if_due(boottime()))
 
     def on_query_rejected(self) -> None:
-        """Contact the followers after a hosted primary, which sends no heartbeats while idle, has rejected a query.
+        """Refresh the followers' state after a primary in a shared host actor has rejected a query.
 
-        A retry of the query is then judged by the followers' current state.
+        Such a primary sends no heartbeats while idle, so its view of the followers may be stale. The refresh
+        lets it judge the query's retry by their current state.
         """
         if self.core.has_on_demand_heartbeats:
             self.resume_replication()
@@ -192,7 +193,10 @@ class Replicator:
         self._execute_effects(self.core.change_members(self.core.members.current, boottime()))
 
     async def send_request(self, member: Member, message: m.Join | m.InspectLog) -> Payload | None:
-        """Send a request to a follower, whatever its incarnation, and return the response. Raises an `Error`."""
+        """Send a request to a follower, whatever its incarnation, and return the response.
+
+        Raises an `Error` if the follower is not connected or the call fails.
+        """
         connection = self._get_follower_link(member).connection
         if connection is None:
             raise Unreachable(member.follower, "the primary has no connection to this follower")
@@ -201,7 +205,10 @@ class Replicator:
     # Events from the peers
 
     def start_replica_stream(self, connection: Connection, message: m.Follow) -> None:
-        """Start to stream the log to a replica over this connection. Raises `NotPrimary`."""
+        """Start to stream the log to a replica over this connection.
+
+        Raises `NotPrimary` if this primary is not ready or has been replaced.
+        """
         peer, leader = message.replica, self.core.leader
         if leader and message.committed.epoch > leader.epoch and leader.holds_lease(boottime()):
             # No later epoch exists while the lease runs: the replica has loaded a clone's entries from cold storage.
@@ -395,10 +402,10 @@ class Replicator:
             )
 
     def _disconnect_diverged_replica(self, peer: str) -> None:
-        """Tell a replica that its log has diverged, and disconnect it, because `PrimaryStateMachine` no longer tracks
-        it.
+        """Tell a replica that its log has diverged from the primary's, and disconnect it.
 
-        A replica that does not rebuild its file must then request the stream again.
+        `PrimaryStateMachine` no longer tracks the replica. A replica that does not rebuild its file must
+        therefore request the stream again.
         """
         if peer in self._replica_connections:
             diverged = m.Diverged(self.core.database_id, self.core.epoch)

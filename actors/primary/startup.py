@@ -24,7 +24,11 @@ from raylite.policies.system import PrimaryConfig
 def create_primary_core(
     config: PrimaryConfig, directory: DatabaseDirectory, lease_seconds: float, *, hosted: bool
 ) -> PrimaryStateMachine:
-    """Create a primary's state machine. In a shared host, its epoch starts above its local database file's."""
+    """Create a primary's replication state machine.
+
+    A primary in a shared host actor starts above the epoch that its local database file has recorded,
+    which saves a round trip in the takeover.
+    """
     core = PrimaryStateMachine(
         config.database_id,
         config.database,

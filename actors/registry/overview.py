@@ -56,7 +56,10 @@ class ClusterOverviewBuilder:
 
     @property
     def incomplete_audit_warning(self) -> str:
-        """A warning if an overview reported no fault tolerance because the first audit is still running, or else ""."""
+        """A warning that the reported fault tolerance is provisional, or "" if it is not.
+
+        An overview that needs the unfinished first audit of the followers' logs says that no node may be lost.
+        """
         if self._has_reported_before_first_audit and not self._follower_audit.first_scan_done.is_set():
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""

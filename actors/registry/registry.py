@@ -371,12 +371,15 @@ class Registry:
         return DatabasePage(tuple(entries), await self._catalogue.count(pattern, awake=awake))
 
     async def locate(self, actor: str) -> str:
-        """Return the host of a primary or replica, or "" if it is not hosted. This needs no quorum."""
+        """Return the name of the host actor that runs a primary or replica, or "" if none does.
+
+        This needs no quorum.
+        """
         await self._wait_until_catalogue_open()
         return self._awake_databases.host_of(actor)
 
     async def locate_hosts_of_actors(self, actors: Sequence[str]) -> list[str]:
-        """Return the host of each primary or replica, or "" for one that is not hosted."""
+        """Return the name of the host actor that runs each primary or replica, or "" where none does."""
         await self._wait_until_catalogue_open()
         return [self._awake_databases.host_of(actor) for actor in actors]
 
@@ -515,7 +518,9 @@ class Registry:
         return entry
 
     async def set_placement(self, name: str, placement: str, database_id: str = "") -> DatabaseEntry:
-        """Set a database's `PlacementMode`. An awake database moves in the background.
+        """Set a database's `PlacementMode`: dedicated actors, shared host actors, or an automatic choice.
+
+        An awake database moves in the background.
 
         Raises:
             DatabaseNotFound: No database has this name, or its id is not `database_id`.
@@ -617,17 +622,17 @@ class Registry:
     # API tokens
 
     async def add_token(self, token: Token) -> None:
-        """Store a new token. Raises `NotAllowed` if its name is taken, or if there are too many tokens."""
+        """Store a new HTTP API token. Raises `NotAllowed` if its name is taken or there are too many tokens."""
         await self.ready()
         await self._token_store.add(token)
 
     async def tokens(self) -> list[Token]:
-        """Return all tokens, sorted by name."""
+        """Return all HTTP API tokens, sorted by name."""
         await self.ready()
         return await self._token_store.all()
 
     async def revoke_token(self, name: str) -> None:
-        """Delete the token with this name. Raises `NotAllowed` if there is none."""
+        """Delete the HTTP API token with this name. Raises `NotAllowed` if there is none."""
         await self.ready()
         await self._token_store.revoke(name)
 
@@ -660,7 +665,10 @@ class Registry:
         return await self._failure_report_handler.on_primary_missing(name)
 
     async def report_unresponsive_primaries(self, database_ids: Sequence[str]) -> tuple[str, ...]:
-        """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
+        """Handle a follower's report of databases whose primaries are silent.
+
+        Return the reported database ids that are not in the catalogue.
+        """
         if not self._is_catalogue_open:
             raise Unreachable("the registry", "the catalogue of databases is not open yet")
         return await self._failure_report_handler.on_primaries_unresponsive(
@@ -729,9 +737,9 @@ class Registry:
         return await self._node_surveyor.expand_followers_to_more_nodes()
 
     async def find_colocated_followers(self) -> dict[str, tuple[str, ...]]:
-        """Return, by database name, the followers that should be replaced to spread the database over more nodes.
+        """Return, by database name, the followers to replace in order to spread the database over more nodes.
 
-        See `policies.placement.followers.crowded`.
+        See `policies.placement.followers.followers_sharing_nodes`.
         """
         known = {REGISTRY_DATABASE: (followers_of(self.primary.members), self.primary.region)}
         known |= {one.name: (followers_of(one.members), one.region) for one in await self.databases()}
@@ -804,7 +812,10 @@ class Registry:
         return await self.primary.replace_follower(follower, other)
 
     async def resolve_follower_conflicts(self, others: Sequence[str]) -> list[str]:
-        """Accept the loss of entries that the catalogue's log lacks. See `Primary.resolve_follower_conflicts`."""
+        """Reset the followers whose copies of the catalogue's log conflict with its primary's.
+
+        Entries that the primary's log lacks are lost. See `Primary.resolve_follower_conflicts`.
+        """
         return await self.primary.resolve_follower_conflicts(others)
 
     async def resolve_cold_storage_conflict(self, take: bool) -> list[str]:

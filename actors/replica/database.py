@@ -259,9 +259,9 @@ class ReplicaDatabase:
     def apply_changes(self, changes: Sequence[ReplicaFileChange]) -> asyncio.Future[None] | None:
         """Apply log changes to the file, in order. Return None if they were applied now, or a future if queued.
 
-        Changes are queued while the writer thread has work, and in a host unless they are small. They are
-        never rejected, because the replica's in-memory log already includes them, and the primary limits the
-        bytes in flight. Raises as `FileChangeApplier.apply`.
+        Changes are queued while the writer thread has work. A replica in a shared host actor also queues
+        large changes. Changes are never rejected for overload, because the replica's in-memory log already
+        includes them, and the primary limits the bytes in flight. For errors, see `FileChangeApplier.apply`.
         """
         workers = self._workers
         may_run_inline = workers.resources.allows_sql_on_event_loop or (
@@ -275,11 +275,14 @@ class ReplicaDatabase:
         return None
 
     async def discard_unpublished_entries(self) -> Bookmark:
-        """Discard the entries that are not yet visible, and return the visible position. Raises `Corrupt`."""
+        """Discard the log entries that readers cannot see yet, and return the newest position that they see.
+
+        Raises `Corrupt` if the database file is unusable.
+        """
         return await self._write_job_queue.run(self._require_change_applier.discard_unpublished_entries)
 
     def resume_after_disk_full(self) -> None:
-        """Accept changes again after a full disk. They must continue from the visible position."""
+        """Accept log changes again after a full disk. They must follow the newest entry that readers see."""
         self._require_change_applier.resume_after_disk_full()
         self.disk_full_error = None
 
@@ -290,7 +293,7 @@ class ReplicaDatabase:
 
     async def checkpoint(self) -> None:
         """Checkpoint the WAL. If the disk is full, the WAL keeps growing and the checkpoint is retried later."""
-        assert self._file is not None, "what was written is due"
+        assert self._file is not None, "the file is open"
         self._next_checkpoint_at, began = math.inf, boottime()
         try:
             await self._write_job_queue.run(self._file.checkpoint_if_due)
@@ -299,9 +302,9 @@ class ReplicaDatabase:
             self._next_checkpoint_at = boottime() + limits.DISK_FULL_RETRY_SECONDS
 
     def write_heartbeat(self) -> None:
-        """Tell in-process readers that the replica is alive.
+        """Tell clients that read the replica's file directly that the replica is alive.
 
-        They stop after `IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS` of silence.
+        They stop reading it after `IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS` without a heartbeat.
         """
         if self._file is not None and not self.is_closing:
             self._file.write_heartbeat()
@@ -371,7 +374,12 @@ class FileChangeApplier:
         self._disk_full_event = machine.current_machine.new_event()
 
     def apply(self, changes: Sequence[ReplicaFileChange]) -> None:
-        """Apply changes in order. Raise `StorageFull` at the first that does not fit on the disk, or `Corrupt`."""
+        """Apply log changes to the database file in order, and stop at the first that fails.
+
+        Raises:
+            StorageFull: A change, in this call or an earlier one, did not fit on the disk.
+            Corrupt: A change cannot be applied, or the file is unusable.
+        """
         if self._disk_full_event.is_set():
             raise StorageFull(str(self._file.database_path), "an earlier log entry did not fit on the disk")
         try:
@@ -382,11 +390,14 @@ class FileChangeApplier:
             raise
 
     def discard_unpublished_entries(self) -> Bookmark:
-        """Discard the entries that are not yet visible, and return the visible position. Raises `Corrupt`."""
+        """Discard the log entries that readers cannot see yet, and return the newest position that they see.
+
+        Raises `Corrupt` if the database file is unusable.
+        """
         return self._file.discard_unpublished_entries()
 
     def resume_after_disk_full(self) -> None:
-        """Accept changes again after a full disk. They must continue from the visible position."""
+        """Accept log changes again after a full disk. They must follow the newest entry that readers see."""
         self._disk_full_event.clear()
 
     def _apply(self, change: ReplicaFileChange) -> None:

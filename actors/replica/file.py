@@ -262,7 +262,7 @@ class ReplicaFile:
         return 0 if since is None else self.wal_bytes - since
 
     def write_heartbeat(self) -> None:
-        """Tell in-process readers that the replica is alive. Thread-safe."""
+        """Tell clients that read this file directly that the replica is alive. Thread-safe."""
         self._position_file_writer.write_heartbeat()
 
     def invalidate(self) -> None:
@@ -420,9 +420,13 @@ class WriteLockGuard:
     """
 
     def __init__(self, database: Path) -> None:
-        """Open a connection and take SQLite's write lock. Raises `Corrupt` or `StorageFull`.
+        """Open a connection and take SQLite's write lock.
 
-        This reads only page 1, so it also works on a file that is not yet consistent.
+        This reads only page 1, so it also works on a file with partly written log entries.
+
+        Raises:
+            Corrupt: SQLite cannot use the file, or another connection has locked it.
+            StorageFull: The disk is full.
         """
         self._database_path = database
         with translate_sqlite_errors(database):

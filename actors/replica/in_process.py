@@ -70,7 +70,7 @@ class PositionFileWriter:
     """
 
     def __init__(self, folder: Path, medium: WalFileOperations) -> None:
-        """Create the position file and map it into memory. Raises `StorageFull`."""
+        """Create the position file and map it into memory. Raise `StorageFull` if the disk is full."""
         path = folder / REPLICA_POSITION_FILE_NAME
         try:
             path.write_bytes(bytes(_BOOT_ID_OFFSET) + current_boot_id())
@@ -192,8 +192,8 @@ class InProcessReplica:
     ) -> tuple[ExecutionResult, Bookmark] | None:
         """Run a read within `seconds`, and return its result and a bookmark that covers everything it saw.
 
-        Returns None if the file may lack the entry `seen`, or if the replica must handle the query. Only the
-        replica can tell whether a bookmark of an earlier epoch is still valid.
+        Returns None if the file may not have reached the client's bookmark `seen`, or if the query must go to
+        the replica actor. Only that actor can tell whether a bookmark of an earlier epoch is still valid.
         """
         reader = self._acquire_reader()
         if reader is None:

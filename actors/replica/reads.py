@@ -23,7 +23,10 @@ class PendingReads:
         self._result_futures: dict[ScheduledRequest, asyncio.Future[ReadResult]] = {}
 
     async def run(self, pool: ReadPool, request: ScheduledRequest) -> ReadResult:
-        """Run a read in the pool and return its result. Raises `Overloaded` if the replica's host is full."""
+        """Run a read in the pool and return its result.
+
+        Raises `Overloaded` if the process has reached its limit of queries in flight.
+        """
         pool.admission_control.check_capacity(pool.name, len(self._result_futures))
         result: asyncio.Future[ReadResult] = asyncio.get_running_loop().create_future()
         self._result_futures[request] = result

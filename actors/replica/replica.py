@@ -97,7 +97,7 @@ class Replica(ActorService):
     async def up(self) -> None:
         """Wait, for a limited time, until a hosted replica's database file has opened or failed to open.
 
-        A host uses this to pace the starts of its replicas. A dedicated replica returns at once.
+        A host actor uses this to pace the starts of its replicas. A dedicated replica returns at once.
         """
         if self.is_guest:
             with suppress(TimeoutError):
@@ -360,7 +360,7 @@ class Replica(ActorService):
         return self._log_subscription.replica_log.log_history.memory_bytes if self._log_subscription else 0
 
     def fence(self) -> None:
-        """Stop serving reads and applying log entries at once. See `Service.fence`."""
+        """Immediately stop serving reads and applying log entries. See `ActorService.fence`."""
         self._replica_database.is_closing = True
         self._replica_database.stop_reads()
         if self._cursors is not None:

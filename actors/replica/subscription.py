@@ -210,7 +210,10 @@ class LogSubscription:
         )
 
     async def _send_heartbeats(self) -> None:
-        """Send heartbeats to in-process readers, and report a silent primary to the registry."""
+        """Write periodic heartbeats for clients that read the replica's file directly.
+
+        Also report the primary to the registry if its messages stop arriving.
+        """
         while True:
             self._replica_database.write_heartbeat()
             await asyncio.sleep(limits.LEASE_SECONDS / 4)

@@ -132,7 +132,7 @@ class WalAppender:
         self.published = end
 
     def truncate(self, end: WalPosition) -> None:
-        """Discard the frames after `end`. None of them may be published."""
+        """Discard the WAL frames after `end`, which must not be visible to readers yet."""
         assert end.frame_count >= self.published.frame_count, "readers may use what is published"
         self._wal_index.truncate(end.frame_count)
         self.end = end

@@ -157,7 +157,10 @@ class WalIndex:
         self._wal_io.copy_to_mapped_memory(self._mmap_views[0], 0, encoded)
 
     def reserve_frames(self, frames: int) -> None:
-        """Grow the file to index `frames` frames, so that `add_frame` cannot run out of space. Raises `StorageFull`."""
+        """Grow the `-shm` file to index this many WAL frames, so that `add_frame` cannot run out of space.
+
+        Raises `StorageFull` if the disk is full.
+        """
         while _block_number_of_frame(frames) >= len(self._blocks):
             self._grow()
 
@@ -183,7 +186,9 @@ class WalIndex:
         self._wal_io.store_atomically(slots, slot, index_in_block)
 
     def truncate(self, frames: int) -> None:
-        """Remove the frames after the first `frames` from the index, like `walCleanupHash`. None may be published.
+        """Keep only the first `frames` WAL frames in the index, like SQLite's `walCleanupHash`.
+
+        The removed frames must not be visible to readers yet.
 
         Later blocks are left alone, because a block is zeroed when its first frame is added. Clearing the
         slots of later frames breaks no hash probe for an earlier frame, which got its slot before them.

@@ -36,13 +36,13 @@ class _WatchedDatabase:
 
 @dataclass(slots=True)
 class _WatchedHost:
-    """The health monitor's state for one host that it polls.
+    """The health monitor's state for one host actor, which runs many primaries and replicas.
 
     Attributes:
-        databases_by_actor: The database of each guest that has a route.
-        bookmarks_by_actor: The last reported bookmark of each guest that serves.
-        actors_to_check: The guests to evaluate in the next round even if they do not change: new ones and lagging ones.
-        new_replica_event: Ends the pause between two rounds early.
+        databases_by_actor: The database of each hosted primary or replica that has a route.
+        bookmarks_by_actor: The last reported bookmark of each one that serves queries.
+        actors_to_check: The new and the lagging ones, which the next poll evaluates even if unchanged.
+        new_replica_event: Set when a replica is added, to end the pause between two polls early.
     """
 
     databases_by_actor: dict[str, _WatchedDatabase] = field(default_factory=dict)
@@ -54,7 +54,10 @@ class _WatchedHost:
 
 
 class HealthMonitor:
-    """Polls hosts and dedicated actors for health. Polling a host processes only its changed or lagging guests.
+    """Tracks which primaries and replicas are alive, and how far each replica lags.
+
+    Dedicated actors are polled one by one. A host actor is polled once for all the primaries and replicas
+    that it runs, and only the changed or lagging ones are processed.
 
     Args:
         peers: Calls the actors.
@@ -62,8 +65,8 @@ class HealthMonitor:
         notify_hosts: Called when `silent_hosts` has changed.
 
     Attributes:
-        health_by_actor: The health of primaries and replicas by actor name. A missing one has its `assumed_health`.
-        silent_hosts: The hosts that did not respond in their last round.
+        health_by_actor: The health of each primary and replica. A missing one has its `assumed_health`.
+        silent_hosts: The host actors that did not respond to their last poll.
     """
 
     def __init__(
@@ -123,7 +126,10 @@ class HealthMonitor:
                 self._missed_poll_count_by_actor.pop(copy.actor, None)
 
     async def run(self) -> None:
-        """Poll until cancelled. Each host has its own task, so that a silent one delays no other."""
+        """Poll the health of all watched actors until cancelled.
+
+        Each host actor is polled by a separate task, so that an unresponsive one delays no other.
+        """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_dedicated_databases())
             while True:
@@ -196,7 +202,7 @@ class HealthMonitor:
     def _record_primary_bookmark(self, database: _WatchedDatabase, bookmark: str, now: float) -> None:
         """Record the primary's bookmark, and schedule a lag check of the database's hosted replicas.
 
-        The check is needed because a host does not report a stalled replica, whose bookmark does not change.
+        A host actor reports only changed bookmarks, so a stalled replica would otherwise go unnoticed.
         """
         if bookmark:
             database.commit_history.record_commit(bookmark, now)

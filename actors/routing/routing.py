@@ -18,7 +18,10 @@ from raylite.policies.routes import RouteChanges, replicas_and_primary
 
 
 class Routing:
-    """Holds the routes of all awake databases. The registry publishes them again after a restart of this actor."""
+    """The actor that tells clients where the primary and replicas of each non-hibernating database run.
+
+    The registry publishes these routes again after a restart of this actor.
+    """
 
     def __init__(self, environment: RoutingEnvironment) -> None:
         self._environment = environment
@@ -72,7 +75,10 @@ class Routing:
         self._subscriptions.notify_all(policy=True)
 
     async def replace_registry(self, node: str) -> None:
-        """Move the registry off a draining node. The registry cannot do so itself, as its successor needs its name."""
+        """Move the registry actor off a draining node.
+
+        The registry cannot move itself, because it must end before its replacement can take its actor name.
+        """
         await self._environment.replace_registry(node)
 
     async def pid(self) -> int:

@@ -42,7 +42,7 @@ class ClientRouteSubscription:
         self._databases_in_last_response: dict[str, None] = {}
 
     async def wait_for_change(self, acknowledged: int) -> None:
-        """Wait for a route change, for at most `ROUTE_LONG_POLL_SECONDS`. Return at once if the last response was lost."""
+        """Wait up to `ROUTE_LONG_POLL_SECONDS` for a route change. Return at once if the last response was lost."""
         if acknowledged != self.last_response_version:
             return
         with contextlib.suppress(TimeoutError):
@@ -73,9 +73,9 @@ class ClientRouteSubscriptions:
         self._by_database: dict[str, dict[str, ClientRouteSubscription]] = {}
 
     def record_poll(self, subscription_id: str) -> ClientRouteSubscription:
-        """Record a client's poll and return its subscription, which is new if the id is unknown.
+        """Renew and return a polling client's subscription, or a new one if the id is unknown.
 
-        Drop expired subscriptions.
+        Also drop the subscriptions that have expired.
         """
         now = asyncio.get_running_loop().time()
         subscriber = self._by_id.pop(subscription_id, None) or ClientRouteSubscription()

@@ -221,9 +221,10 @@ class Cursor:
             raise self._translate_disk_error(error, self._manager.spool_folder) from error
 
     def start(self, first: Rows) -> float | None:
-        """Open the cursor. If the first batch is sent at once, return the statement's new timeout.
+        """Open the cursor, and pass the first batch of rows to `send_first_batch` if that is set.
 
-        The client's timeout then applies to each of its fetches instead.
+        Return the statement's new timeout in seconds if the batch was sent, or else None. Once it is sent,
+        the client's timeout applies to each fetch instead of the whole statement.
         """
         self._batch_sizes: list[int] = []
         self._changed = asyncio.Event()
@@ -265,7 +266,7 @@ class Cursor:
     # The event loop
 
     def restart_expiry_timer(self) -> None:
-        """Restart the cursor's expiry timer."""
+        """Restart the timer that closes an abandoned cursor after `limits.CURSOR_LEASE_SECONDS`."""
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
         if not self.is_closed:

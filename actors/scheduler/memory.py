@@ -109,7 +109,7 @@ class MemoryBudget:
 
 
 class SharedMemoryBudget(MemoryBudget):
-    """Limits the SQLite heap and the result memory that the databases of one host share.
+    """Limits the SQLite heap and the result memory that the databases in one host process share.
 
     Call `stop_query_if_over_budget` and `close` on the event loop, and the other methods on worker threads.
     """

@@ -116,14 +116,13 @@ _ConnectionOrSubprocessReader = _ReadConnection | SubprocessReader
 class ReadPool:
     """Runs the reads of one database file on three kinds of connection. Call all methods on the event loop.
 
-    - A long-read connection runs a read until its timeout.
-    - The short-read connection takes new reads while the long-read connections are busy or paused, so slow reads cannot
-      block fast ones. A read that exceeds `SLOW_QUERY_THRESHOLD_SECONDS` there returns to a queue, and restarts once,
-            on a long-read
-      connection. So does a read that needs a cursor.
+    - A long-read connection lets a read run until its timeout.
+    - The short-read connection takes new reads while the long-read connections are busy or paused, so slow
+      reads cannot block fast ones. A read that exceeds `SLOW_QUERY_THRESHOLD_SECONDS` there, or needs a
+      cursor, is queued again and restarts once, on a long-read connection.
     - Subprocess readers run the queries of read-only tokens in child processes, which can be killed.
 
-    A long read or a subprocess read also needs a slot of the process's `SqlResources`.
+    A long read or a subprocess read also needs a semaphore slot from the process's `SqlResources`.
 
     Attributes:
         admission_control: The process's limit on queries in flight, which the caller applies.

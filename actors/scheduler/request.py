@@ -107,7 +107,7 @@ class RequestQueue(Generic[RequestT]):
         return iter(self._requests)
 
     def push(self, request: RequestT, *, front: bool = False) -> None:
-        """Add a request at the back, or at the front."""
+        """Add a request at the back of the queue, or at the front if `front` is True."""
         self._requests[request] = None
         if front:
             self._requests.move_to_end(request, last=False)

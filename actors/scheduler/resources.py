@@ -99,17 +99,17 @@ class IdleDetector:
 
 @dataclass(frozen=True, slots=True)
 class SqlResources:
-    """The threads, memory and limits with which a process runs SQL. All databases of a host share one set.
+    """The threads, memory and limits with which a process runs SQL. All its databases share them.
 
-    `for_dedicated_actor` and `for_host` hold every difference between a dedicated actor and a host. Everything belongs
-    to the process's event loop.
+    `for_dedicated_actor` and `for_host` hold every difference between a process with one database and a
+    host process with many. These resources belong to the process's event loop.
 
     Attributes:
         thread_pool: The worker threads.
         memory_budget: The budgets for the SQLite heap and for results.
         admission_control: The limit on queries in flight.
         long_read_slots: One slot for each read that may run until its timeout.
-        subprocess_reader_slots: One slot for each child process. Only the holder of a slot may take a free one.
+        subprocess_reader_slots: One slot for each child process. Taking a free child requires a slot.
         subprocess_readers: All the child processes for the queries of read-only tokens.
         free_subprocess_readers: The child processes that are not running a query.
         idle_detector: Makes idle databases release their caches and read connections.
@@ -168,7 +168,7 @@ class SqlResources:
 
     @classmethod
     def for_host(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> SqlResources:
-        """Return the resources of a host, which no single database can use up.
+        """Create the resources for a host process with many databases. No single database can use them up.
 
         See `for_dedicated_actor` for the arguments.
         """

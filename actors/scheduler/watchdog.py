@@ -9,9 +9,10 @@ from raylite.policies.errors import LimitExceeded
 
 
 def interrupt_overdue_statement(engine: Engine) -> LimitExceeded | None:
-    """Interrupt the engine's statement if it is late. Return an error if the statement is stuck.
+    """Interrupt the engine's statement if it has run past its timeout.
 
-    SQLite notices an interrupt only between steps, and one step can take hours. Only the end of the process stops it.
+    Return an error if it still runs `limits.STUCK_SECONDS` after its timeout, or else None. SQLite notices
+    an interrupt only between steps, and one step can take hours. Only ending the process stops such a step.
     """
     late = boottime() - engine.query_times_out_at
     if late <= 0:

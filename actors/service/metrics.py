@@ -14,7 +14,7 @@ Metric = tuple[str, float, dict[str, str]]
 
 
 def actor_metrics(status: ActorStatus, responder: QueryResponder) -> Iterator[Metric]:
-    """Yield all metrics of an actor. Their number does not depend on the number of databases in a host."""
+    """Yield all metrics of an actor. Their number does not grow with the databases that a host actor runs."""
     tags = {"actor": status.actor, "region": status.region, "role": status.role}
     yield "raylite_problems", len(status.problems), tags
     if status.lag_ms is not None:

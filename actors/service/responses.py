@@ -52,16 +52,19 @@ class QueryResponder:
         self._host_responder: QueryResponder | None = None
 
     def share_totals_with_host(self, host: QueryResponder) -> None:
-        """Count all further queries in the host's totals too, and keep statistics of fewer statements."""
+        """Count all further queries in the host actor's totals too.
+
+        Also limit the per-statement statistics to `MAX_TRACKED_STATEMENTS_WHEN_HOSTED` statements.
+        """
         self._host_responder, self._max_tracked_statements = host, MAX_TRACKED_STATEMENTS_WHEN_HOSTED
         self._statement_totals_cache = SqlCache(MAX_TRACKED_STATEMENTS_WHEN_HOSTED)
 
     def build_response(
         self, query: Query, execution: QueryOutcome, mark: Bookmark, began: float, ran: float | None = None
     ) -> Answer | Failure:
-        """Record an executed query and return its response.
+        """Add an executed query to the statistics, and return its response.
 
-        `began` is the `boottime` at which the query arrived. `ran` is the time at which it finished, by default now.
+        `began` is the `boottime` at which the query arrived. `ran` is when it finished, by default now.
         """
         if query.trace:
             sql_ms = sum(one.meta.duration_ms for one in execution.results)
@@ -161,7 +164,7 @@ class QueryResponder:
         return tally
 
     def build_failure_response(self, error: Error, mark: str = "") -> Failure:
-        """Record a failed or rejected query and return its response."""
+        """Add a failed or rejected query to the statistics, and return its error response."""
         self._count_failure(error)
         if self._host_responder is not None:
             self._host_responder._count_failure(error)
@@ -175,7 +178,7 @@ class QueryResponder:
             self.query_totals.refused += 1
 
     def metrics(self) -> Iterator[tuple[str, float, str]]:
-        """Yield each metric's name, value and histogram bucket bound, which is empty for other metrics."""
+        """Yield each query metric as (name, value, upper bound). The bound is "" except for histogram buckets."""
         for name in ("queries", "errors", "refused", "rows_read", "rows_written", "writes", "quorum_seconds"):
             yield f"raylite_{name}_total", getattr(self.query_totals, name), ""
         yield "raylite_query_seconds_sum", self.query_totals.seconds, ""

@@ -48,15 +48,17 @@ _LOOP_ITERATIONS_TO_FLUSH_ERRORS: Final = 2
 
 
 class ActorService:
-    """The base class of actors. Subclasses implement `handle_request`, which gets each connection's requests in order.
+    """The base class of raylite's actors.
 
-    A hosted primary or replica has no socket of its own. Its host's server accepts its connections,
-    and it dials over its host's multiplexed sockets.
+    Subclasses implement `handle_request`, which gets each connection's requests in order.
+
+    A primary or replica that runs inside a shared host actor has no socket of its own. The host actor's
+    server accepts its connections, and it dials over the host actor's multiplexed sockets.
 
     Attributes:
         query_responder: Builds query responses and keeps their statistics.
-        is_guest: Whether the service runs in a host.
-        is_fenced: Whether `fence` was called.
+        is_guest: Whether this is a primary or replica that runs inside a host actor.
+        is_fenced: Whether `fence` was called, so that the service rejects requests.
     """
 
     def __init__(
@@ -107,7 +109,7 @@ class ActorService:
         """Return when the actor accepts calls."""
 
     async def endpoint(self) -> Endpoint:
-        """Return the endpoint at which the actor listens. A hosted primary or replica has its host's address."""
+        """Return where the actor listens. A hosted primary or replica has the address of its host actor."""
         own = (await asyncio.shield(self._server)).endpoint
         if not self.is_guest:
             return own
@@ -152,11 +154,16 @@ class ActorService:
         raise TypeError(f"{type(self).__name__} does not accept requests")
 
     def find_guest(self, actor: str) -> ActorService | None:
-        """Return the primary or replica with this name if this service is its host, or else None."""
+        """Return the named primary or replica if this service is the host actor that runs it, or else None."""
         return None
 
     async def dial(self, actor: str, handler: RequestHandler = reject_request) -> Connection:
-        """Look up the named actor and connect to it. Raises `Unreachable` or `Unauthorized`."""
+        """Look up the named actor and connect to it.
+
+        Raises:
+            Unreachable: The actor cannot be reached, or this service has stopped serving.
+            Unauthorized: Authentication failed.
+        """
         if not self.is_fenced:
             shares = self.is_guest or self.name.startswith(HOST_NAME_PREFIX)
             connection = await (self._open_multiplexed_channel if shares else self._connect)(actor, handler)
@@ -192,7 +199,10 @@ class ActorService:
         return connection
 
     async def request_over_new_connection(self, actor: str, payload: Payload) -> Payload | None:
-        """Send one request over a new connection and return the response. Raises an `Error`."""
+        """Send one request to the named actor over a new connection, and return the response.
+
+        Raises an `Error` if the connection fails, the request times out, or the actor rejects it.
+        """
         connection = await self.dial(actor)
         try:
             return await connection.call(payload, limits.ACTOR_CALL_TIMEOUT_SECONDS)

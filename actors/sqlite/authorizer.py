@@ -149,7 +149,10 @@ _TRIGGER_DDL_PATTERN: Final = re.compile(
 
 
 def is_cacheable(sql: str) -> bool:
-    """Return whether APSW may cache the statement, judging by its first letters: SELECT, WITH and row changes."""
+    """Return whether APSW may cache the statement, judging by its first letters.
+
+    SELECT, WITH, INSERT, UPDATE, DELETE and REPLACE may be cached.
+    """
     return sql[:64].lstrip()[:3].upper().startswith(_CACHEABLE_SQL_PREFIXES)
 
 
@@ -284,8 +287,8 @@ class Authorizer:
     def _check_case_sensitive_like(self, value: str) -> int:
         """Ignore `PRAGMA case_sensitive_like` if it switches the setting off, and reject it otherwise.
 
-        Any value makes SQLite replace its built-in LIKE, and with the replacement it reads no index that selects
-        rows by LIKE.
+        Running it with any value makes SQLite replace its built-in LIKE function. SQLite then cannot read an
+        index that selects rows by LIKE.
         """
         if value in _PRAGMA_OFF_VALUES:
             return apsw.SQLITE_IGNORE

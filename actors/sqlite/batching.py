@@ -42,7 +42,7 @@ class ResultBatchSink(Protocol):
         """Store the next batch of result rows for the client to fetch."""
 
     def raise_if_closed(self) -> None:
-        """Raise if the rows are no longer wanted."""
+        """Raise an `Error` if the cursor is closed, so that the statement stops producing rows."""
 
 
 class ResultBatcher:

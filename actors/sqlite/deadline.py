@@ -105,5 +105,5 @@ class QueryDeadline:
 
 
 def timeout_error(took: float, allowed: float, advice: str = _QUERY_TIMEOUT_ADVICE) -> LimitExceeded:
-    """Return the error for a statement that ran for `took` seconds and was allowed `allowed`."""
+    """Return the error for a statement that ran for `took` seconds with a timeout of `allowed` seconds."""
     return LimitExceeded("the statement's run time", round(took, 3), round(allowed, 3), "seconds", advice)

@@ -579,7 +579,7 @@ class Engine:
     def set_change_counters(self, counters: tuple[int, int, int]) -> None:
         """Make this reader report the writer's `last_insert_rowid()`, `changes()` and `total_changes()`.
 
-        The session's own values in a query's `recalls` take precedence.
+        If a query carries its client session's own values, those take precedence.
         """
         if counters is not self._change_counters:
             self._change_counters = counters
@@ -792,7 +792,10 @@ class Engine:
     # Running a query
 
     def _is_plain_single_statement(self, query: Query) -> bool:
-        """Return whether the query is one plain statement, and no PRAGMA can have changed how SQLite compiles it."""
+        """Return whether the query runs one statement once, dumps no tables, and sees default PRAGMA settings.
+
+        A changed PRAGMA setting could alter how SQLite compiles the statement.
+        """
         is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
         return is_single and not self._has_changed_pragmas
 
@@ -1019,7 +1022,11 @@ class Engine:
             self.tracer.cache_last_statement()
 
     def _apply_foreign_keys_pragma(self) -> None:
-        """Apply the statement that just ran if it set `foreign_keys`, which SQLite ignores inside a transaction."""
+        """Switch foreign keys on or off if the last statement set `PRAGMA foreign_keys`.
+
+        SQLite itself ignores that PRAGMA inside a transaction. Raises `NotAllowed` if it would switch them
+        off after a write in the same transaction.
+        """
         value = self.authorizer.foreign_keys_pragma_value
         if value is None or is_pragma_value_on(value) == enforces_foreign_keys(self.connection):
             return

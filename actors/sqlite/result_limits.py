@@ -62,7 +62,10 @@ class ResultLimits:
         return self.rows > self._max_rows or self.used_bytes > self._max_bytes
 
     def batch_limits(self, batch_bytes: int) -> tuple[int, int]:
-        """Return the rows and bytes at which a batch is full. The batch's last row must still fit in a result."""
+        """Return the row count and the size in bytes at which a cursor's batch of rows is full.
+
+        The size is at most half of the result size limit, which leaves room for the row that fills the batch.
+        """
         rows = max(1, batch_bytes // _MIN_ROW_BYTES)
         return min(rows, self._max_rows), max(1, min(batch_bytes, self._max_bytes // 2))
 
@@ -88,10 +91,10 @@ class ResultLimits:
             raise self._too_large_error()
 
     def add_columns(self, compiled: CompiledStatement) -> None:
-        """Count a statement's column names if they are long, and limit each value if there are many columns.
+        """Add long column names to the result size, and lower the value size limit if there are many columns.
 
-        SQLite can share one value between columns, but Python copies it for each. A row is allocated before it can
-        be counted, so SQLite must enforce a limit that makes it fit in memory.
+        SQLite can share one value between columns, but Python copies it for each. A row is allocated before
+        it can be counted, so SQLite must enforce a limit that makes it fit in memory.
         """
         count, names = len(compiled.columns), compiled.column_name_characters
         self._column_name_bytes_per_row = 0
@@ -115,7 +118,7 @@ class ResultLimits:
             self._deadline.interrupt(self._too_large_error())
 
     def add_row(self, row: Row) -> None:
-        """Count one row of the running statement."""
+        """Add a row to the result's row and byte counts. Interrupt the statement if either exceeds its limit."""
         self.rows += 1
         self.used_bytes += row_bytes(row) + self._column_name_bytes_per_row
         if self.used_bytes > self._max_bytes:

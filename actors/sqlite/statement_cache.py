@@ -41,7 +41,10 @@ class StatementCache(dict[str, CompiledStatement]):
         self._max_statements = statements // 2  # stay well within APSW's cache
 
     def add(self, sql: str, compiled: CompiledStatement) -> None:
-        """Cache a statement that APSW has just cached, if it is a short query or row change."""
+        """Cache the metadata of a statement that APSW has just cached.
+
+        Only statements that select or change rows are kept, up to a length of `limits.MAX_CACHED_SQL_CHARACTERS`.
+        """
         # A REINDEX with nothing to do is read-only and has no columns, but may write the next time.
         is_plain = compiled.has_exact_change_count and (compiled.columns or not compiled.readonly)
         if is_plain and len(sql) <= limits.MAX_CACHED_SQL_CHARACTERS:

@@ -24,7 +24,7 @@ def can_be_subquery(sql: str) -> bool:
 
 
 def wrap_query_to_select_blobs(sql: str, columns: int) -> str:
-    """Return a query with the same rows, in which each text and blob is a blob that starts with its type.
+    """Wrap a SELECT so that it returns each TEXT or BLOB value as a blob, prefixed with a tag of its type.
 
     The OFFSET keeps SQLite from flattening the subquery, which would evaluate each expression twice.
     """
@@ -61,5 +61,5 @@ def decode_as_latin1(text: bytes) -> str:
 
 
 def row_to_raw_text(row: Row) -> Row:
-    """Convert a row that APSW has decoded to the form of `Statement.raw_text`."""
+    """Convert each string in a row to one character per UTF-8 byte, as `Statement.raw_text` requests."""
     return tuple([decode_as_latin1(one.encode()) if isinstance(one, str) else one for one in row])

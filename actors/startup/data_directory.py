@@ -184,7 +184,7 @@ class DataDirectory:
             self._replace_file("followers.json", msgspec.json.encode(_NextFollowerNumberFile(next_follower)))
 
     def read_contents(self) -> DirectoryContents:
-        """Return the directory's metadata and journals. Raises `Corrupt`."""
+        """Return the directory's metadata and follower journals. Raise `Corrupt` if a metadata file is invalid."""
         return DirectoryContents(
             self._read_system_record(),
             self.read_first_registry_members(),
@@ -353,7 +353,10 @@ def _new_system_record() -> SystemRecord:
 
 
 def _read_journal_directory(path: Path, number: int) -> JournalDirectory | None:
-    """Describe the journal in a follower's directory, or return None if its owner file is missing. Raises `Corrupt`."""
+    """Describe the journal in a follower's directory, from the file that identifies its owner.
+
+    Return None if that file is missing. Raise `Corrupt` if it cannot be decoded.
+    """
     try:
         owner = msgspec.json.decode((path / OWNER_FILE).read_bytes(), type=JournalOwner)
     except FileNotFoundError:

@@ -51,8 +51,8 @@ class DatabaseFileMetadata(msgspec.Struct, frozen=True):
 
     Attributes:
         applied_position: The file contains every entry up to this one completely.
-        replay_target_position: If set, the file may also contain parts of later entries up to this one. It must not be
-            read until all entries up to the goal have been written to it again.
+        replay_target_position: If set, the file may also contain parts of later entries up to this one.
+            It must not be read until all those entries have been written to it again.
     """
 
     database_id: str
@@ -171,9 +171,9 @@ class DatabaseDirectory:
 
     @classmethod
     def _lock_and_clean_up(cls, path: Path, seconds: float) -> Self:
-        """Lock the directory.
+        """Lock the directory `path`, and remove the temporary folders of its earlier owners.
 
-        Remove its temporary folders, and unused siblings that were created while it was locked.
+        Also remove unused substitutes: sibling directories that processes created because `path` was locked.
         """
         directory = cls.create_and_lock(path, seconds)
         with contextlib.ExitStack() as undo:
@@ -234,7 +234,10 @@ class DatabaseDirectory:
             return IdempotencyKeys(applied.sequence)
 
     def write_idempotency_keys(self, applied: Bookmark, keys: IdempotencyKeys) -> None:
-        """Save the idempotency keys as of entry `applied`. Raises `StorageFull` or OSError."""
+        """Save the idempotency keys as of log position `applied`.
+
+        Raises `StorageFull` if the disk is full, and OSError for other disk errors.
+        """
         sealed = encode_idempotency_keys_file(applied, keys)
         try:  # ext4 also flushes a file that was truncated to zero, so the old contents are overwritten
             with open(
@@ -266,7 +269,10 @@ class DatabaseDirectory:
         )
 
     def create_generation_folder(self) -> Path:
-        """Create and return the next numbered folder for the database file. Raises `StorageFull` or OSError."""
+        """Create and return the next numbered folder for the database file.
+
+        Raises `StorageFull` if the disk is full, and OSError for other disk errors.
+        """
         folders = self.generation_folders()
         number = int(folders[-1].name.removeprefix(_GENERATION_FOLDER_PREFIX)) + 1 if folders else 1
         folder = self.generation_folder(number)

@@ -42,16 +42,17 @@ _SQLITE_HEADER_PAGE_COUNT_OFFSET: Final = 28
 
 
 class DatabaseFileGeneration:
-    """A database file in a numbered folder that belongs to one process. Each new owner moves it into a new folder.
+    """A primary's or replica's database file, in a numbered folder that only one process ever uses.
 
+    Each new process moves the file into a new folder, so that it never opens its predecessor's WAL.
     When that folder is created, no other process has the file open.
 
     Attributes:
-        previous_file_discard_reason: Why the previous file was replaced by an empty one. Empty if it was reused, or if
-            there was none.
-        is_newly_created_file: Whether the file was created instead of taken over from the previous generation.
-        idempotency_keys: The idempotency keys as of `applied_position`. The primary and its replay keep them in step
-            with it.
+        previous_file_discard_reason: Why the previous file was replaced by an empty one. Empty if it was
+            reused, or if there was none.
+        is_newly_created_file: Whether the file was created instead of taken over from the previous process.
+        idempotency_keys: The idempotency keys as of `applied_position`. The primary and its replay keep
+            them in step with it.
     """
 
     def __init__(
@@ -76,11 +77,10 @@ class DatabaseFileGeneration:
 
     @classmethod
     def create_from_previous(cls, directory: DatabaseDirectory, database_id: str) -> DatabaseFileGeneration:
-        """Move the previous owner's database file into a new folder.
+        """Move the database file that the previous process left into a new folder, and return that generation.
 
-        Start with an empty file if its metadata is invalid.
-
-        If the metadata has a replay target, the file may contain partly applied entries (see `DatabaseFileMetadata`).
+        If the file's metadata is missing or invalid, the new generation starts with an empty database.
+        If `replay_target_position` is set, the file may contain partly applied log entries.
         """
         try:
             record, database = _find_database_file(directory, database_id)
@@ -138,7 +138,7 @@ class DatabaseFileGeneration:
 
     @staticmethod
     def remove_unused_prepopulated_dir(path: Path) -> None:
-        """Delete a directory that was given a database file in advance, unless a process has used it or is using it."""
+        """Delete a directory that `prepopulate_directory` filled, unless a process has used it or is using it."""
         if not path.is_dir():
             return
         try:
@@ -243,9 +243,10 @@ class DatabaseFileGeneration:
 def _find_database_file(
     directory: DatabaseDirectory, database_id: str
 ) -> tuple[DatabaseFileMetadata | None, Path]:
-    """Return the directory's stored metadata and the path of its database file, or raise `Corrupt`.
+    """Return the directory's stored metadata and the path of its database file.
 
-    If there is no metadata, the result is None and a meaningless path.
+    If there is no metadata, the result is None and a meaningless path. Raises `Corrupt` if the file is
+    missing or malformed, belongs to another database, or was written before the machine's last reboot.
     """
     record = directory.read_file_metadata()
     if record is None:
@@ -311,7 +312,10 @@ class DatabaseFileReplay:
         return self
 
     def apply_chunk(self, encoded: bytes | memoryview) -> Bookmark:
-        """Apply the next chunk and return its position. Raise `Corrupt` if it is out of order, or `StorageFull`."""
+        """Write the pages of the next log chunk into the database file, and return the chunk's log position.
+
+        Raises `Corrupt` if the chunk is invalid or out of order, and `StorageFull` if the disk is full.
+        """
         chunk = parse_chunk_metadata(self.reached_position, encoded)
         header, pages = decode_pages(encoded)
         if self.reached_position == self.target_position or (

@@ -44,9 +44,10 @@ class Spool:
 
 
 class SpoolFile:
-    """A temporary file, which starts empty and exists until `remove`. Any thread may call its blocking methods.
+    """A temporary file of an import or export. It starts empty, and exists until `remove` is called.
 
-    They raise `StorageFull`, or `Unreachable` if the disk fails or the file has been removed.
+    Its methods block, and any thread may call them. They raise `StorageFull` if the disk is full, and
+    `Unreachable` if the disk fails or the file has been removed.
     """
 
     def __init__(self, path: Path) -> None:

@@ -129,7 +129,10 @@ class MultiplexedChannel(asyncio.Transport):
         """Do nothing, because every connection has the limit WRITE_BUFFER_BYTES."""
 
     def pause_reading(self) -> None:
-        """Stop granting flow control credit to the peer. The connection buffers the data that is still allowed."""
+        """Stop granting flow control credit to the peer, so that it stops sending.
+
+        The connection buffers whatever the peer sends with the credit that it still has.
+        """
         self._is_reading = False
 
     def resume_reading(self) -> None:

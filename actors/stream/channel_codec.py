@@ -34,9 +34,7 @@ _CREDIT_STRUCT: Final = struct.Struct(">I")
 
 
 class OpenChannelRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The payload of an OPEN frame, which asks the peer to open a channel from `caller_actor_name` to the actor
-    `target_actor_name`.
-    """
+    """The payload of an OPEN frame, which asks the peer process to open a channel to one of its actors."""
 
     target_actor_name: str
     caller_actor_name: str

@@ -78,7 +78,10 @@ class FrameParser:
         self._data += data
 
     def next_frame(self) -> Frame | None:
-        """Return the next complete frame, or None if more bytes are needed. Raises `ProtocolViolation`."""
+        """Return the next complete frame, or None if more bytes are needed.
+
+        Raises `ProtocolViolation` if the frame's declared length is too small or exceeds `max_frame_bytes`.
+        """
         data, at = self._data, self._offset
         available = len(data) - at
         if available < _FRAME_LENGTH_FIELD_BYTES:

@@ -154,11 +154,12 @@ class SendBuffer:
     def queue_frame(
         self, kind: int, number: int, payload: Payload | None = None, *, is_request: bool = False
     ) -> None:
-        """Queue a frame for the next flush of the `WriteBatcher`.
+        """Encode a frame and queue it for the next flush of the `WriteBatcher`.
 
-        `is_request` makes its number count towards `last_sent_request_number`.
+        With `is_request`, `number` becomes `last_sent_request_number` once the transport has the frame.
 
-        Raises as `append_payload_frame`, and `LimitExceeded` above FRAME_BYTES. After an error nothing is queued.
+        Raises `LimitExceeded` if the frame exceeds `MAX_FRAME_BYTES`, and the errors of `append_payload_frame`
+        if the payload cannot be encoded. After an error nothing is queued.
         """
         if not self._buffer:
             self._write_batcher.add_send_buffer(self)
@@ -325,7 +326,10 @@ class Connection(asyncio.Protocol):
     async def call(
         self, message: Payload, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
     ) -> Payload | None:
-        """Send a request and return its reply, or None if that is empty. Raise its error, or `NoReply` on timeout."""
+        """Send a request and return the peer's reply, or None for an empty reply.
+
+        If the peer replies with an error, that error is raised. Raises `NoReply` on timeout.
+        """
         reply = await self.request(message, seconds)
         if isinstance(reply, Failure):
             raise error_from_failure(reply)

@@ -10,7 +10,7 @@ from raylite.actors.stream.handshake import ACTOR_STOPPED_REASON, Identity
 
 
 class ConnectionGroup:
-    """The connections of one actor, which are fenced and stopped together.
+    """All connections of one actor, so that they can be fenced (made to reject requests) or closed together.
 
     A connection stays in the group until it has closed and its handlers have returned.
     """
@@ -49,7 +49,7 @@ class ConnectionGroup:
 class LocalActor:
     """The identity, request handler and connections of an actor in this process.
 
-    A host has one `LocalActor` for itself and one for each hosted primary or replica.
+    A host actor has one `LocalActor` for itself, and one for each primary or replica that it runs.
     """
 
     identity: Identity

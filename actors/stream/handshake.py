@@ -82,11 +82,11 @@ class Peer(msgspec.Struct, frozen=True):
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    """Where an actor listens.
+    """The network address at which an actor accepts connections.
 
     Attributes:
         host: The IP address or DNS name.
-        host_actor: The name of the host that listens there, if the actor runs in a host. Otherwise "".
+        host_actor: For a hosted primary or replica, the name of the host actor that runs it. Otherwise "".
     """
 
     host: str
@@ -96,7 +96,10 @@ class Endpoint(msgspec.Struct, frozen=True):
     host_actor: str = ""
 
     def listening_process_endpoint(self) -> Endpoint:
-        """Return the endpoint of the process that listens here: the host's for a hosted actor, otherwise this one."""
+        """Return the endpoint of the actor that owns the listening socket.
+
+        For a hosted primary or replica, that is its host actor's endpoint. Otherwise it is this endpoint.
+        """
         return Endpoint(self.host, self.port, self.host_actor, self.region) if self.host_actor else self
 
     def __str__(self) -> str:
@@ -175,10 +178,12 @@ class ClientHandshake:
         return _encode_handshake_frame(HELLO, self._hello_payload)
 
     def receive(self, frame: Frame) -> tuple[Peer, bytes]:
-        """Check the listener's first frame, and return the authenticated peer and the PROOF frame to send.
+        """Check the server's first frame, and return the authenticated peer and the AUTH_PROOF frame to send.
 
-        Raises `Unauthorized` for a wrong key, `Unreachable` for a refusal or a wrong actor or version, and
-        `ProtocolViolation`.
+        Raises:
+            Unauthorized: The server has another key.
+            Unreachable: The server refused the handshake, is another actor, or has another protocol version.
+            ProtocolViolation: The frame is malformed or of an unexpected kind.
         """
         version = _parse_protocol_version(frame)
         advice = "" if version == PROTOCOL else "Use the same raylite release on every node and client."
@@ -212,11 +217,13 @@ class HandshakeRefused(Exception):
 
 
 class ServerHandshake:
-    """The listening side of one handshake. `find` returns the identity of each actor that this listener serves.
+    """The state of the authentication handshake on the side that accepts the connection.
+
+    `find` maps an actor's name to its identity, or to None if this server does not serve that actor.
 
     Attributes:
-        expected_actor_name: The actor that the dialler asked for.
-        is_multiplexed: Whether the dialler asked for a multiplexed socket.
+        expected_actor_name: The actor that the client asked for.
+        is_multiplexed: Whether the client asked for a multiplexed socket.
     """
 
     def __init__(self, identity: Identity, find: Callable[[str], Identity | None] | None = None) -> None:
@@ -227,9 +234,11 @@ class ServerHandshake:
         self._peer = Peer("", "", "")
 
     def receive(self, frame: Frame) -> bytes | Peer:
-        """Return the next bytes of the handshake, or the peer once it is authenticated.
+        """Handle a client's handshake frame. Return the bytes to send back, or the peer once it is authenticated.
 
-        Raises `HandshakeRefused` or `ProtocolViolation`.
+        Raises:
+            HandshakeRefused: The client has another key or protocol version, or the actor is not served here.
+            ProtocolViolation: The frame is malformed or of an unexpected kind.
         """
         return self._handle_proof(frame) if self._hello_payload else self._handle_hello(frame)
 

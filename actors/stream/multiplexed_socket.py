@@ -93,9 +93,10 @@ class MultiplexedSocket(asyncio.Protocol):
         return len(self._channels)
 
     async def open_channel(self, actor: str, caller: LocalActor, kind: type[_ConnectionT]) -> _ConnectionT:
-        """Return a connection of the class `kind` to an actor in the peer's process, or raise `Unreachable`.
+        """Open a channel to an actor in the peer's process, and return a connection of class `kind` on it.
 
-        Connecting to a hosted primary or replica takes one round trip. Connecting to the peer itself takes none.
+        Connecting to a hosted primary or replica takes one round trip. Connecting to the peer itself takes
+        none. Raises `Unreachable` if the channel cannot be opened.
         """
         if self._close_reason is not None:
             raise Unreachable(actor, self._close_reason)

@@ -151,13 +151,15 @@ class Server:
         connections: ConnectionGroup | None = None, find_guest: ActorLookup = lambda name: None,
         ports: range | None = None,
     ) -> Server:  # fmt: skip
-        """Return a server that listens on `host`, on a free port unless one is given. Raises OSError.
+        """Start and return a server that listens at the address `host`, on a free port unless `port` is given.
 
-        The actor's own connections join `connections`. While that group is fenced, the server accepts no new
-        ones.
+        The actor's own connections are added to the group `connections`. Once that group is fenced (rejects
+        requests), the server accepts no new ones.
 
         With `ports`, the server uses a port of that range. If none is free, the server keeps trying in the
         background, because a restart of the actor would not free one.
+
+        Raises OSError if the address cannot be bound.
         """
         loop = asyncio.get_running_loop()
         local_actor = LocalActor(identity, handler, on_crash, connections or ConnectionGroup())
@@ -294,7 +296,10 @@ class Server:
             connection.handle_received_frames()
 
     def find_actor(self, actor: str) -> LocalActor | None:
-        """Return the named actor, which is the server's own or a hosted one. Return None if it is absent or fenced."""
+        """Return the server's own actor, or the hosted primary or replica, that has this name.
+
+        Return None if there is no such actor, or if it has been fenced (told to stop serving).
+        """
         own = self._local_actor
         if own.connections.is_fenced:
             return None
@@ -306,15 +311,15 @@ class Server:
         return None if local_actor is None or local_actor.connections.is_fenced else local_actor
 
     def identity_of(self, actor: str) -> Identity | None:
-        """Return the handshake identity of the named actor, or None if it is absent or fenced."""
+        """Return the named actor's handshake identity, or None if it is not here or has stopped serving."""
         local_actor = self.find_actor(actor)
         return None if local_actor is None else local_actor.identity
 
 
 class _ServerHandshakeProtocol(asyncio.Protocol):
-    """The asyncio protocol that runs the handshake on an accepted socket, until it is authenticated.
+    """The asyncio protocol that runs the handshake on an accepted socket, until the client is authenticated.
 
-    Such sockets are limited in bytes, time and number.
+    The server limits the size of handshake frames, the duration of a handshake, and how many run at once.
     """
 
     def __init__(self, server: Server, identity: Identity) -> None:

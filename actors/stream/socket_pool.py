@@ -58,7 +58,7 @@ class MultiplexedSocketPool:
         self._is_stopped = False
 
     async def socket_to_process(self, name: str) -> MultiplexedSocket:
-        """Return the multiplexed socket to the named follower or host, connecting if needed.
+        """Return the multiplexed socket to the process of the named follower or host actor, connecting if needed.
 
         Raises `Unauthorized` if the peer has another key, and `Unreachable` if connecting fails.
         """

@@ -159,10 +159,12 @@ class PrimaryFile:
         )
 
     def commit_group(self, queries: Sequence[Query], seconds: float) -> list[JobResult]:
-        """Run queries in one transaction, which becomes one log entry. Raises as `Engine.execute_group_commit` does.
+        """Run queries in one transaction, which becomes one log entry, and return the result of each query.
 
-        A query with a known or forgotten idempotency key gets its result as in `run_query`, and does not affect the
-        others.
+        A query whose idempotency key is known gets its stored result, and one whose key may have been evicted
+        gets `KeyForgotten`. Such a query does not run, and does not affect the others.
+
+        Raises `GroupRolledBack` if a query fails. None of the queries has then taken effect.
         """
         before, stored = (
             self._log_entry_writer.last_chunk_position,
@@ -239,11 +241,12 @@ class PrimaryFile:
         ), result
 
     def wait_for_position_seen_by_reads(self, deadline: float) -> Bookmark:
-        """Return a log position at or after the newest commit that any read connection has seen.
+        """Wait until any commit in progress has become a log entry, and return the newest entry's position.
 
-        Do not call this on the writer's thread.
+        A read connection can see a commit before it is in the log. After this wait, the position covers all
+        that earlier reads have seen. Do not call this on the writer's thread.
 
-        A reader can see a commit before it has become a log entry, so this waits for any commit in progress.
+        Raises `Unreachable` if the wait lasts beyond `deadline`.
         """
         commits = self.engine.commit_notifier
         begun, pause = commits.started_commit_count, _FIRST_COMMIT_POLL_SECONDS
@@ -273,7 +276,7 @@ class PrimaryFile:
         return self.engine.has_undelivered_commit
 
     def log_membership_change(self, members: Members) -> None:
-        """Create and deliver a log entry that changes the membership."""
+        """Create a log entry that changes the database's set of followers, and pass it on for replication."""
         self._deliver_chunks([self._log_entry_writer.create_membership_entry(members)])
 
     def checkpoint(self, committed: Bookmark) -> int:
@@ -330,9 +333,9 @@ class PrimaryFile:
         return None
 
     def _encode_query_outcomes(self, executions: Sequence[ExecutionResult]) -> bytes:
-        """Remember the running queries' results under their idempotency keys, and encode them for the next log entry.
+        """Store the running queries' results under their idempotency keys, and return them encoded for the log.
 
-        The entries of a script store no results.
+        They go into the next log entry. The log entries of a multi-statement script carry no results.
         """
         notes = [
             query.key + encode_outcome(execution)

@@ -29,7 +29,7 @@ class ChunkHandoff:
         return not self._put_allowed_event.is_set()
 
     def put(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
-        """Add new chunks, from the writer's thread. Blocks while too much of the log is uncommitted."""
+        """Queue new log chunks for the event loop. Blocks the writer's thread while too many await a quorum."""
         if not self._is_closed:
             self._pending_chunks.append(chunks)
             self._put_allowed_event.wait(limits.CONFIRM_SECONDS)

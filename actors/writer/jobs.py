@@ -91,16 +91,19 @@ class WriteJob(ScheduledRequest):
         raise NotImplementedError
 
     def may_run_on_event_loop(self, file: PrimaryFile) -> bool:
-        """Return whether `run` is certain to be short enough for the event loop. Not called for a hosted primary."""
+        """Return whether the job is certain to be short enough to run on the event loop instead of a thread.
+
+        This is not called for a primary that shares a host process with other databases.
+        """
         return False
 
     def create_group(
         self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
     ) -> JobGroup | None:
-        """Return the group that runs `jobs`, of which this job is the first.
+        """Return the `JobGroup` that runs `jobs` as one group commit. This job is the first of them.
 
-        Return None if the group lacks a resource, such as a process for its functions. The jobs then wait outside the
-        writer's queue until `wake` is called.
+        Return None if the group lacks a resource, such as a process to run users' Python functions. The jobs
+        then wait outside the writer's queue until `wake` is called.
         """
         raise NotImplementedError
 
@@ -165,8 +168,8 @@ class InternalWriteJob(WriteJob):
 class JobRunner(Protocol):
     """The interface through which a feature, such as import, runs an `InternalWriteJob` on a primary.
 
-    `run` and `wait_until_open_and_track_query` raise `NotPrimary` unless the primary is open and has the database with
-    that id.
+    `run` and `wait_until_open_and_track_query` raise `NotPrimary` if the primary is not open, or if the
+    database id that they are given is not the primary's.
     """
 
     async def wait_until_open(self, seconds: float) -> None:
@@ -177,5 +180,8 @@ class JobRunner(Protocol):
         ...
 
     def wait_until_open_and_track_query(self, database_id: str) -> AbstractAsyncContextManager[None]:
-        """Wait while the primary is opening, then count the block as a query in flight, for which a drain waits."""
+        """Return a context manager that waits for the primary to open, and then counts as a query in flight.
+
+        A drain of the primary therefore waits until the `async with` block has ended.
+        """
         ...

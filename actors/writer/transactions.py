@@ -34,9 +34,12 @@ class TransactionManager:
         self._clients_watched_for_disconnect: set[Connection] = set()
 
     def attach_job_to_transaction(self, job: WriteJob, caller: Connection | None) -> None:
-        """Register the job as the next step of its transaction. Raises `TransactionLost` if the step cannot run.
+        """Register the job as the next query of its interactive transaction. The first query begins it.
 
-        A retried COMMIT stays unattached. It runs outside any transaction, where its idempotency key gives its outcome.
+        Raises `TransactionLost` if the transaction is no longer open, or the query is repeated or out of order.
+
+        A retried COMMIT stays unattached. It runs outside any transaction, and gets the outcome that is stored
+        under its idempotency key.
         """
         query = job.query
         name = query.transaction.hex()
@@ -108,7 +111,7 @@ class TransactionManager:
         ]
 
     def cancel(self, number: int) -> None:
-        """Roll back the transaction whose first query had this number."""
+        """Roll back the open transaction whose first query has the id `number`, as `raylite queries` shows it."""
         for transaction in [
             one for one in self._open_transactions.values() if one.first_query.number == number
         ]:

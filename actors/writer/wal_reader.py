@@ -115,7 +115,7 @@ class WalReader:
         return WalCommit(PAGE_SIZE, database_pages, pages, self._header.salts)
 
     def read_page(self, frame: int) -> bytes:
-        """Return the page in a frame. Once the WAL's generation has changed, this can be an unrelated page.
+        """Return the page in a WAL frame. If SQLite has restarted the WAL since, this can be an unrelated page.
 
         Raises `Corrupt` if the file is too short, and `OSError` after `close`.
         """

@@ -96,7 +96,8 @@ class WriterOwner(Protocol):
     def crash(self, error: BaseException) -> None:
         """Crash the primary after an unexpected exception, which indicates a bug.
 
-        In a host, this method and `report_corruption` return to their caller, after `Writer.stop` has been called.
+        If the primary shares a host process with other databases, the process keeps running. This method and
+        `report_corruption` then return to their caller, after `Writer.stop` has been called.
         """
 
 

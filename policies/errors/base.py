@@ -39,7 +39,10 @@ class Error(Exception):
         return " ".join([f"{self.summary.removesuffix('.')}.", *rest]) if rest else self.summary
 
     def _set_advice(self, advice: str) -> None:
-        """Replace the class's default advice. It becomes the last field, so that it travels with the error."""
+        """Replace the class's default advice, the part of the message that tells the user what to do.
+
+        The advice is stored as the error's last field, so that it reaches other processes with the error.
+        """
         if advice:
             self.advice = advice
             self.args = (*self.args, advice)

@@ -22,7 +22,7 @@ def is_database_id(text: str) -> bool:
 
 
 def violated_name_rule(text: str) -> str:
-    """Return the rule that the text breaks as the name of a user's database, or "" if the name is valid."""
+    """Return a description of the naming rule that a database name violates, or "" if the name is valid."""
     if not 0 < len(text) <= NAME_CHARACTERS:
         return f"a database name must have 1 to {NAME_CHARACTERS} characters"
     if _DATABASE_NAME_PATTERN.fullmatch(text) is None:

@@ -103,7 +103,10 @@ def is_vector_index_object(name: str) -> bool:
 
 
 def squared_norm_sql(value: str, dimensions: int) -> str:
-    """Return SQL for the squared length of a vector. It is NULL for another type or size, and for NaN."""
+    """Return an SQL expression for the squared Euclidean norm of the vector `value`.
+
+    The expression is NULL if `value` is not a BLOB of `dimensions` elements, or if it contains NaN.
+    """
     size = VECTOR_ELEMENT_BYTES * dimensions
     return (
         f"CASE WHEN typeof({value}) = 'blob' AND length({value}) = {size} "

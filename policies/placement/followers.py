@@ -79,13 +79,13 @@ def choose_followers(
 def followers_sharing_nodes(
     database_id: str, sites: Sequence[FollowerLocation], members: Collection[str], near: str, regions: Regions
 ) -> tuple[str, ...]:
-    """Return the followers of a database that should be replaced to spread its members more evenly over nodes.
+    """Return the followers of a database to replace, so that its followers are spread evenly over nodes.
 
-    These followers share a node, and followers on less used nodes could replace them.
+    Each of them shares its node with another member, while a less used node has a follower available.
+    After `choose_followers` has replaced them in this order, the nodes' member counts differ by at most 1.
 
-    If they are replaced in this order with the choices of `choose_followers`, no node has two members more than
-    another. `sites` holds all followers. If a member is not among them, nothing moves, because the missing member must
-    be replaced first.
+    `sites` has the locations of all followers. If a member is not among them, the result is empty, because
+    the missing member must be replaced first.
     """
     found, stay = list[str](), [site for site in sites if site.follower in members]
     best = min((site.suitability for site in sites), default=NodeSuitability.GOOD)
@@ -153,9 +153,9 @@ def tolerated_domain_losses(
 
 
 def tolerated_node_losses(sites: Sequence[FollowerLocation], members: int | None = None) -> int:
-    """Return how many arbitrary nodes can be lost without losing an acknowledged write or the quorum.
+    """Return how many arbitrary nodes a database can lose without losing an acknowledged write or its quorum.
 
-    `members` is the size of the membership, if `sites` holds only the members that are left.
+    `sites` has the locations of its followers. If some are already lost, pass the full count as `members`.
     """
     return tolerated_domain_losses(sites, node_of, members)
 

@@ -21,7 +21,10 @@ _GUEST_SLOTS_PER_RESERVED_SLOT: Final = 8
 
 
 class HostLoad(msgspec.Struct, frozen=True):
-    """A host's node, and how many primaries and replicas it runs. `max_guests` is 0 while it can accept none."""
+    """A host actor's node, and how many primaries and replicas (guests) it runs and can run.
+
+    `max_guests` is 0 while the host actor can accept none.
+    """
 
     name: str
     node: str
@@ -40,9 +43,9 @@ def max_dedicated_databases(config: Config, nodes: int) -> int:
 
 
 def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
-    """Return the least loaded host that is not full, or "".
+    """Return the name of the host actor that runs the fewest primaries and replicas, or "" if all are full.
 
-    A host on `node`, which has the database's files, is preferred.
+    Full host actors are skipped. One on `node`, which has the database's files, is preferred.
     """
     with_free_slot = [host for host in hosts if host.guest_count < host.max_guests]
     best = min(
@@ -54,10 +57,10 @@ def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
 
 
 def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
-    """Return a shared host for a database that wakes from hibernation. Skip hosts much fuller than the emptiest.
+    """Return the name of the host actor for a database that wakes from hibernation, or "" if all are full.
 
-    Otherwise the choice is that of `choose_host`. Skipping overrides the preference for `node`, so that the hosts of a
-    new node get databases too.
+    The choice is that of `choose_host`, except that host actors with much more load than the least loaded
+    one are skipped, even on the preferred `node`. Those on a new node therefore get databases too.
     """
     with_free_slot = [host for host in hosts if host.guest_count < host.max_guests]
     fewest = min((host.guest_count for host in with_free_slot), default=0)
@@ -72,7 +75,11 @@ def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
 
 
 def needs_another_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
-    """Return whether a region should start another shared host. A replica justifies one only if every host is full."""
+    """Return whether a region should start another host actor to place a primary or replica.
+
+    For a replica, every host actor must be full. For a primary, each must be half full or run at least
+    `GUESTS_BEFORE_NEW_HOST` primaries and replicas.
+    """
     if not for_primary:
         return all(host.guest_count >= host.max_guests > 0 for host in hosts)
     return all(
@@ -84,10 +91,10 @@ def needs_another_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
 def choose_node_for_host(
     hosts: Sequence[HostLoad], nodes: Sequence[str], hosts_per_node: int, head: str = ""
 ) -> str | None:
-    """Return the node for a region's next host, "" for any node, or None if the region has its maximum.
+    """Return the node for a region's next host actor, "" for any node, or None if no more may start there.
 
-    Ray's head node `head` gets a host only when all other nodes have `hosts_per_node` hosts, because no actor can
-    restart while the head is down.
+    Ray's head node `head` is chosen only when all other nodes have `hosts_per_node` host actors, because no
+    actor can restart while the head is down.
     """
     if len(hosts) >= hosts_per_node * max(1, len(nodes)):
         return None
@@ -98,7 +105,7 @@ def choose_node_for_host(
 
 
 def guest_count_to_evict(guest_count: int, max_guests: int) -> int:
-    """Return how many primaries and replicas a host must close to have its reserve of free slots again."""
+    """Return how many primaries and replicas a host actor must close to keep room for waking databases."""
     return max(0, guest_count - max_guests + _reserved_guest_slots(max_guests))
 
 

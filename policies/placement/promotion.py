@@ -31,16 +31,19 @@ class _BusyPeriod(msgspec.Struct):
 
 
 class BusyDatabases:
-    """Tracks which databases in shared hosts stay busy, and so may deserve their own Ray actors.
+    """Tracks which databases in shared host actors stay busy, and so may deserve their own Ray actors.
 
-    Its memory use is bounded by the lengths of the hosts' reports.
+    Its memory use is bounded, because each host actor reports only its busiest primaries and replicas.
     """
 
     def __init__(self) -> None:
         self._busy_periods: dict[str, _BusyPeriod] = {}
 
     def record_query_rates(self, busy: Iterable[tuple[str, float]], now: float) -> None:
-        """Record the query rates that a host reported. A database is as busy as its busiest primary or replica."""
+        """Record the queries per second that a host actor reported for its primaries and replicas.
+
+        A database's rate is that of its busiest primary or replica.
+        """
         self._busy_periods = {
             name: one
             for name, one in self._busy_periods.items()
@@ -69,9 +72,10 @@ class BusyDatabases:
 
 
 def database_to_demote(rates: Mapping[str, float], candidate_rate: float) -> str:
-    """Return the database that should give up its own actors for a database with `candidate_rate` queries per second.
+    """Return the database that should give up its own Ray actors to a busier one, and move to host actors.
 
-    The result is "" if no database in `rates` is quiet enough.
+    The busier database has `candidate_rate` queries per second. The result is "" if no database in `rates`
+    is quiet enough in comparison.
     """
     name = min(rates, key=lambda one: (rates[one], one), default="")
     return name if name and rates[name] * MIN_LOAD_RATIO_FOR_DEMOTION <= candidate_rate else ""

@@ -40,12 +40,14 @@ DEFAULT_STORAGE_NODE_GOAL: Final = StorageNodeGoal()
 
 
 class JournalScanScope(msgspec.Struct, frozen=True):
-    """The nodes whose disks the registry scans for journals, besides the nodes that already run a follower.
+    """The extra nodes on whose disks the registry looks for journals (the log files of followers).
+
+    The nodes that already run a follower are scanned too.
 
     Attributes:
-        extra_nodes: See `ExtraFollowerNodeRequest`.
-        new_node_ids: The ids of nodes that may have brought a journal.
-        skipped_node_ids: The ids of nodes that failed recently, and are neither scanned nor taken.
+        extra_nodes: A request to start followers on more nodes.
+        new_node_ids: The ids of new nodes, whose disks may already hold a journal.
+        skipped_node_ids: The ids of nodes that failed recently. They are not scanned and get no follower.
     """
 
     extra_nodes: ExtraFollowerNodeRequest = NO_EXTRA_NODES
@@ -77,14 +79,15 @@ def nodes_for_new_followers(
 ) -> list[Node]:
     """Return the Ray nodes without a follower on which raylite should start a follower now.
 
-    raylite takes every labelled node. Without labels it takes nodes until it has `goal.count`, and one node in each
-    region. An autoscaled worker may have come for a task, so its region alone is a reason only if `growth` says so.
+    Every node whose storage label is `true` gets a follower. Without such labels, nodes are added until
+    `goal.count` nodes, and one node in each region, have a follower. An autoscaled worker may exist only
+    for a Ray task, so it is added for the sake of its region only if `growth` asks for that.
 
     Args:
         nodes: All live nodes.
         held: The ids of the nodes that have a follower.
-        goal: See `StorageNodeGoal`.
-        growth: See `ExtraFollowerNodeRequest`.
+        goal: The number and kind of nodes that should have a follower.
+        growth: A request for more nodes or regions than `goal` asks for.
         unavailable: The ids of nodes whose disks cannot be used.
     """
     kept = _usable_follower_nodes(nodes, held)
@@ -128,10 +131,11 @@ def updated_storage_node_goal(
 def nodes_for_starting_actors(
     nodes: Sequence[Node], held: Collection[str], *, labelled: bool = False
 ) -> list[Node]:
-    """Return the nodes on which new primaries, replicas, hosts and control actors may start.
+    """Return the nodes on which actors other than followers may start.
 
-    These are each region's most suitable nodes among those that run a follower (`held`). If raylite has no such node,
-    the result is the one node that it would take next, or else the held nodes that it should leave.
+    These are each region's most suitable nodes among those that run a follower (`held`). If none of those
+    is usable, the result is the node that would get the next follower. The last resort is the nodes in
+    `held` that are excluded or draining.
     """
     kept = _usable_follower_nodes(nodes, held)
     regions = dict.fromkeys(node.region for node in kept)

@@ -86,7 +86,10 @@ def undrain_node(node: str) -> None:
 
 
 async def poll_drain_status(call: ActorCall, last: DrainStatus, deadline: float) -> DrainStatus:
-    """Return a drain's status after a pause. Raise `DrainIncomplete` at the deadline, or if the drain was undone."""
+    """Wait for one polling interval, and return the status of a node's drain from the registry.
+
+    Raises `DrainIncomplete` if the deadline has passed, or if `undrain_node` has cancelled the drain.
+    """
     state = last.summary
     while boottime() < deadline:
         await asyncio.sleep(min(limits.DRAIN_CHECK_SECONDS, deadline - boottime()))

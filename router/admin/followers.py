@@ -68,7 +68,10 @@ def rebalance(progress: DatabaseProgressCallback | None = None) -> dict[str, str
 def _replace_follower_in_databases(
     work: Sequence[tuple[str, str]], other: str, progress: DatabaseProgressCallback | None
 ) -> dict[str, str]:
-    """Replace the follower of each (database, follower) pair. Return the new members, or raise the first error."""
+    """Replace the follower of each (database, follower) pair, and return the new followers by database name.
+
+    If replacements fail, the first error is raised after all pairs have been tried.
+    """
     replaced: dict[str, str] = {}
     failures: list[Error] = []
     for index, (name, follower) in enumerate(work, 1):

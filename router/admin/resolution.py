@@ -15,14 +15,14 @@ from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, prim
 
 
 async def resolve_log_conflicts(call: ActorCall, name: str, *, take_cold_storage: bool) -> list[str]:
-    """Make a database's primary resolve the conflicts between its log and its followers or cold storage.
+    """Make a primary treat its own log as authoritative where its followers or cold storage disagree with it.
 
-    Return a line for each action taken. After an error it is safe to call again.
+    Return a message for each action taken. After an error it is safe to call again.
 
     Args:
         call: Calls a method of a named actor, like `ray_calls.call`.
         name: The database, or `_registry` for the catalogue.
-        take_cold_storage: Also continue an archive that ends in another history.
+        take_cold_storage: Supersede a conflicting history in cold storage, instead of only reporting it.
     """
     actor = REGISTRY_ACTOR_NAME if name == REGISTRY_DATABASE else primary_name(name)
     registry, primary = (

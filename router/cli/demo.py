@@ -223,11 +223,10 @@ async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], sec
 
 
 async def _check_database_files(actors: Sequence[str]) -> list[DatabaseFileCheck]:
-    """Check the integrity and digest of the primary's and replicas' files, once all are at the same bookmark.
+    """Return the integrity check and digest of each actor's database file, all at the same bookmark.
 
+    The checks repeat until the bookmarks agree. Writes have stopped, so every healthy replica catches up.
     An actor whose check raises an error is left out of the result.
-
-    Writes have stopped, so every healthy replica catches up.
     """
     copies: list[DatabaseFileCheck] = []
     async with asyncio.timeout(FILE_CHECK_TIMEOUT_SECONDS):

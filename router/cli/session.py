@@ -45,19 +45,20 @@ from raylite.router.features.files.transfer.common import ProgressCallback
 
 
 class SystemStatus(msgspec.Struct, frozen=True):
-    """The status of a system and of all its actors.
+    """The status of a raylite system and of all its actors.
 
     Attributes:
         missing: The actors that did not respond.
         tolerated_nodes: How many arbitrary nodes can be lost without losing a quorum.
         asleep: The number of hibernating databases.
         homes: The location of each actor, by name.
-        crowded: See `SystemOverview`.
+        crowded: Whether some database's followers share a node although less used nodes are available.
         settings: The settings that differ from their defaults.
-        hosted: See `SystemOverview`.
-        guests: The hosted primaries and replicas that `CliSession.status_with_load_sample` sampled, by host.
+        hosted: The number of awake databases whose primaries run in shared host actors.
+        guests: The hosted primaries and replicas that `CliSession.status_with_load_sample` sampled, by
+            host actor.
         starting: The replicas among `missing` whose process has not started.
-        drains: See `SystemOverview`.
+        drains: The status of each node that raylite is moving its actors off.
         head: The status of Ray's head node, or None without Ray. It does not affect `is_healthy`.
         restarts: The recent restarts of actors, newest first. They do not affect `is_healthy`.
     """
@@ -113,9 +114,10 @@ class CliSession:
         return background.run(self._fetch_system_status())
 
     def status_with_load_sample(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
-        """Return the system's status, including the statuses of some primaries and replicas that run in shared hosts.
+        """Return the system's status, with a sample of the primaries and replicas that run in host actors.
 
-        This sample has each host's busiest guests that match `pattern`, and those of the databases in `names`.
+        From each host actor, the sample has the busiest ones whose database matches `pattern`, and those of
+        the databases in `names`.
         """
         return background.run(self._fetch_status_with_load_sample(pattern, tuple(names)))
 
@@ -144,7 +146,7 @@ class CliSession:
         return background.run(work)
 
     def set_placement(self, name: str, placement: str) -> None:
-        """Set whether a database runs in dedicated actors or in shared hosts."""
+        """Set whether a database runs in dedicated actors or in shared host actors."""
         background.run(background.run(api.connect_async(name)).set_placement(placement))
 
     def delete_database(self, name: str) -> None:

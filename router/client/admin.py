@@ -41,11 +41,10 @@ def open_handle(runtime: Runtime, entry: DatabaseEntry, region: str) -> AsyncDat
 
 
 class DatabaseAdmin:
-    """Performs a database handle's administrative operations, such as restore and fork (`AdminOperations`).
+    """Runs a database handle's administrative operations, such as restore and fork.
 
-    It calls the registry and the primary.
-
-    Every call compares the database id, because another database may have the handle's name by now.
+    It implements `AdminOperations` by calling the registry and the primary. Every call checks the database
+    id, because the database may have been deleted and its name reused.
     """
 
     def __init__(self, router: HandleRouter, database_id: str) -> None:
@@ -66,7 +65,7 @@ class DatabaseAdmin:
         )
 
     async def set_placement(self, mode: PlacementMode) -> None:
-        """Record whether the database should run in dedicated actors or in shared hosts."""
+        """Tell the registry whether the database should run in dedicated actors or in shared host actors."""
         with outcome_unknown_if_unreachable(self._name):
             registry = await self._registry_stub()
             await registry.set_placement(self._name, mode.value, self._database_id)

@@ -66,7 +66,13 @@ async def database_page(pattern: str, after: str, limit: int, offset: int = 0) -
 async def create_database(
     name: str, *, location_hint: str = "", replication: str = "auto", placement: str = "auto"
 ) -> DatabaseEntry:
-    """Create a database. Raise `DatabaseExists`, `InvalidName` or `OutcomeUnknown`."""
+    """Create a database, and return its entry in the registry's catalogue.
+
+    Raises:
+        DatabaseExists: The name is in use.
+        InvalidName: The name is not valid.
+        OutcomeUnknown: The database may or may not have been created.
+    """
     mode = PlacementMode.parse(placement)
     near = client_region(await system_settings_async())
     with outcome_unknown_if_unreachable(name):

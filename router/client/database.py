@@ -317,7 +317,10 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
 
 async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedResponse:
-    """Run a script as `exec` does, and return the raw answer. Not part of the public API."""
+    """Run a SQL script as `AsyncDatabase.exec` does, but return the primary's whole response.
+
+    Not part of the public API.
+    """
     return await database._asker.run_query(
         Mode.SCRIPT, (build_validated_statement(Mode.SCRIPT, sql),), timeout
     )
@@ -374,7 +377,10 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
 
 
 def build_database_info(entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = ()) -> DatabaseInfo:
-    """Return the public form of a catalogue entry. Not part of the public API."""
+    """Convert a database's catalogue entry to the `DatabaseInfo` that users see.
+
+    This function is not part of the public API.
+    """
     host = "" if entry.is_hibernating else entry.route.primary.host
     return DatabaseInfo(
         entry.name, entry.database_id, entry.region, entry.replica_regions, actors, entry.fork_origin,
@@ -397,7 +403,7 @@ class AdminOperations(Protocol):
         ...
 
     async def set_placement(self, mode: PlacementMode) -> None:
-        """Record whether the database should run in dedicated actors or in shared hosts."""
+        """Set whether the database should run in dedicated actors or in shared host actors."""
         ...
 
     async def bookmark_at_time(self, time_us: int) -> str:

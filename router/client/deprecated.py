@@ -14,11 +14,13 @@ _CALLER_STACK_LEVEL = 3
 def translate_answer_arguments(
     mode: Mode | None, together: bool | None, after: str, see: Callable[[str], None]
 ) -> Mode:
-    """Translate the deprecated arguments `together` and `after` of a session's raw query method, `Session.answer`.
+    """Return the query mode for a call of `Session.answer`, and warn about each deprecated argument.
 
-    Each gives a deprecation warning. Return the query's mode.
-
-    `together` selects the mode, and the bookmark `after` is passed to `see`.
+    Args:
+        mode: The query mode, or None if the caller passed `together` instead.
+        together: Deprecated. True means `Mode.BATCH`, and False means `Mode.RUN`.
+        after: Deprecated. A bookmark that is passed to `see`, or "".
+        see: Makes the session's later queries see at least the state at a bookmark.
     """
     if (mode is None) == (together is None):
         raise TypeError("answer() needs exactly one of 'mode' and the deprecated 'together'")

@@ -78,7 +78,9 @@ class HandleRouter(Router):
         self._set_transport(_DetachedTransport(self))
 
     async def runtime(self) -> Runtime:
-        """Return the event loop's routes and connections that the router uses. Join the system and attach if necessary.
+        """Return the `Runtime` that holds this router's routing table and connections.
+
+        A router without connections first joins its raylite system, and attaches to the running event loop.
 
         Raises:
             NotAllowed: This process cannot use the handle's system.
@@ -124,7 +126,7 @@ async def runtime_for_system(system: SystemReference) -> Runtime:
 
 
 class _DetachedTransport:
-    """A placeholder `Transport` and `Directory` for a router that has no connections, as after unpickling.
+    """A placeholder `Transport` and `RouteDirectory` for a router that has no connections, as after unpickling.
 
     The first request for a route or to an actor attaches the router to the running event loop's connections.
     """

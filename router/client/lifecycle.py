@@ -209,9 +209,10 @@ def _join_system_at_path(path: Path, *, use_current: bool) -> None:
 
 
 def shut_down_at_exit() -> None:
-    """Call `shutdown` once all non-daemon threads have ended.
+    """Register `shutdown` to run at interpreter exit, after all non-daemon threads have ended.
 
-    `atexit` runs the newest handler first. Registering again puts this one before those that stop a new Ray node.
+    `atexit` runs the newest handler first. Calling this function again after a Ray node has started
+    therefore makes `shutdown` run before the handlers that stop that node.
     """
     atexit.unregister(shutdown)
     atexit.register(shutdown)
@@ -289,5 +290,5 @@ def settings() -> Settings:
 
 
 def is_local() -> bool:
-    """Return whether this process uses a system that `local` started."""
+    """Return whether this process uses an in-process system that `raylite.local` started."""
     return process.local is not None

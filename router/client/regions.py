@@ -20,10 +20,10 @@ def default_region(settings: Settings) -> str:
 
 
 async def check_region(settings: Settings, region: str) -> None:
-    """Report a region that has neither coordinates nor nodes, which is probably a typing error.
+    """Raise or warn if a region has neither known coordinates nor Ray nodes, and so is probably misspelled.
 
-    Virtual regions are fixed when the system starts, so an unknown name raises `InvalidName` there.
-    A real cluster only gives a warning, because a node with that label may join later.
+    A system with simulated regions raises `InvalidName`, because those regions are fixed at its start.
+    A real cluster only warns, because a node with that region label may join later.
     """
     if region in settings.virtual or settings.regions.coordinates(region) is not None:
         return

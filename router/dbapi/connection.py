@@ -777,9 +777,10 @@ class Connection:
     def _end_transaction(self, end: Callable[[Transaction], object], since: object = None) -> None:
         """Commit or roll back the open transaction by calling `end` on it.
 
-        If `since` identifies a request, roll back only if no other thread has sent a later request in the transaction.
-        A failed commit ends the transaction too. After an `IntegrityError`, no statement runs before a rollback,
-        because in `sqlite3` the transaction would still be open.
+        If `since` is the token of a request, skip the rollback if another thread has sent a later request.
+
+        A failed commit also ends the transaction. If it fails with `IntegrityError`, statements are rejected
+        until the program rolls back, because in `sqlite3` the transaction would still be open.
         """
         if end is not Transaction.rollback:
             with self._commit_lock:
@@ -919,8 +920,8 @@ class Connection:
     def _run_in_transaction(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
         """Run statements in the open transaction, or in a new one.
 
-        A statement in autocommit mode needs a transaction if the connection has PRAGMA settings. Other threads do not
-        share that transaction.
+        The connection's PRAGMA settings are applied at the start of each transaction. With such settings, even
+        a statement in autocommit mode needs a transaction, which other threads do not share.
         """
         with self._transaction_lock:
             transaction, is_new = self._transaction, self._transaction is None

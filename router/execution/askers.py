@@ -53,7 +53,8 @@ class QueryExecutor(Protocol):
     ) -> TimedResponse:
         """Run a query and return its response, or raise its error.
 
-        `seconds` is the timeout, or None for the default. See `Router.run_query` for `permit`.
+        `seconds` is the timeout, or None for the default. `permit` lets another thread prevent the query from
+        being sent as a write.
         """
         ...
 
@@ -63,7 +64,7 @@ async def run_internal_select(
 ) -> list[tuple[Any, ...]]:
     """Run a SELECT that raylite itself issues, not the application, and return its rows.
 
-    See `InternalSqlText`.
+    Lowered settings of `result_rows` and `result_bytes` do not apply to it. See `InternalSqlText`.
     """
     asked = await asker.run_query(
         Mode.RUN, (build_validated_statement(Mode.RUN, InternalSqlText(sql), params),), seconds

@@ -92,9 +92,10 @@ class SessionAsker:
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> TimedResponse | None:
-        """Try to run a read on the calling thread, or return None.
+        """Try to run a read on the calling thread. Return None if it must be sent from the event loop instead.
 
-        Queries of the Cloudflare D1-compatible HTTP API come from remote users, so they never run on that thread.
+        Queries of the Cloudflare D1-compatible HTTP API come from remote users, so they never run on the
+        calling thread.
         """
         if self._dialect is not Dialect.RAYLITE or self.doubts or not self._lock.try_acquire():
             return None
@@ -226,7 +227,10 @@ class SessionAsker:
                     raise Unreachable(f"database {self.router.name!r}", reason, advice) from error
 
     def record_in_doubt_write(self, query: Query) -> None:
-        """Record a write whose outcome is unknown."""
+        """Remember a write whose outcome is unknown, so that the primary resolves it before the next query.
+
+        A write without an idempotency key cannot be resolved. The next query then goes to the primary.
+        """
         if query.key:
             self.doubts[query.key] = query
         else:  # a script has no key, so its outcome cannot be resolved

@@ -36,7 +36,10 @@ class GatewayDatabases:
         return TargetDatabase(self._get_router(known.name, known.database_id), known.database_id)
 
     async def database_id(self, name: str) -> str:
-        """Return the id of the database with this name or id. Raises `DatabaseNotFound` or `Unreachable`."""
+        """Return the id of the database with this name or id.
+
+        Raises `DatabaseNotFound` if there is none, or `Unreachable` if the registry does not respond.
+        """
         return (
             self._client_runtime.routing_watcher.cached_route(name) or await self._lookup_and_cache(name)
         ).database_id

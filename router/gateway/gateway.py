@@ -86,9 +86,10 @@ class Gateway:
         await asyncio.wait([self._serve_task], timeout=limits.GATEWAY_DRAIN_SECONDS)
 
     async def drain_and_start_successor(self, node: str) -> None:
-        """Stop serving, because this node is being drained.
+        """Stop serving because this Ray node is being drained, and start a replacement gateway on `node`.
 
-        Start a successor on `node`, unless the address is loopback or a gateway on a remaining node has the port.
+        No replacement starts if this gateway listens on loopback, or if a node that is not being drained
+        already has a gateway on the same port.
         """
         draining = asyncio.create_task(self.drain())
         try:

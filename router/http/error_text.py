@@ -69,9 +69,7 @@ def error_text(error: Error) -> str:
 
 
 def strip_directories_from_paths(text: str) -> str:
-    """Reduce each absolute path in a message to its file name, so that clients do not learn the server's
-    directories.
-    """
+    """Reduce each absolute path in a message to its file name, to hide server directories from clients."""
     return _ABSOLUTE_PATH_PATTERN.sub(r"\1", text)
 
 

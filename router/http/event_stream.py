@@ -64,7 +64,10 @@ class OpenEventStreams:
 
     @contextmanager
     def reserve_slot(self, caller: str) -> Generator[None]:
-        """Count a stream as open until the block exits. Raises `RejectedRequest` beyond the limit."""
+        """Count an event stream as open until the block exits.
+
+        Raises `RejectedRequest` if the gateway is stopping, or if it or this client has too many streams.
+        """
         self.check_not_stopping()
         max_streams = limits.HTTP_STREAMS
         if self._stream_counts_by_client.total() >= max_streams or self._stream_counts_by_client[caller] >= -(

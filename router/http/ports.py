@@ -28,9 +28,12 @@ class DatabaseFinder(Protocol):
     """Finds the database that a query addresses."""
 
     async def find(self, name: str) -> TargetDatabase:
-        """Return the database with this name or id.
+        """Return the router and id of the database with this name or id.
 
-        Raises `DatabaseNotFound`, `InvalidName` or an `Unavailable`.
+        Raises:
+            DatabaseNotFound: The database does not exist.
+            InvalidName: The name is malformed.
+            Unavailable: The registry cannot serve the lookup now.
         """
         ...
 
@@ -84,9 +87,9 @@ class Authorizer(Protocol):
 
 
 async def authorize(authorizer: Authorizer, token: str, scope: Scope, database: str) -> Leave | None:
-    """Ask the authorizer for access, and return the granted permission, or None if access is denied.
+    """Ask the authorizer for access, and return a `Leave` (a permission), or None if access is denied.
 
-    Only True or a `Leave` grants access. Routes call this instead of `Authorizer.check`.
+    Routes call this instead of `Authorizer.check`, so that only True or a `Leave` grants access.
     """
     decision: object = await authorizer.check(token, scope, database)
     if decision is True:
@@ -103,7 +106,10 @@ async def authorize(authorizer: Authorizer, token: str, scope: Scope, database: 
 
 
 async def authorize_query(authorizer: Authorizer, token: str, database: str) -> tuple[Leave | None, bool]:
-    """Return the token's permission to query a database, or None, and whether the token may also write."""
+    """Check a token's access to a database, and return `(permission, may_write)`.
+
+    The permission is None if the token may neither read nor write.
+    """
     leave = await authorize(authorizer, token, Scope.WRITE, database)
     if leave is not None:
         return leave, True
@@ -119,21 +125,28 @@ class DatabaseManager(Protocol):
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
         """Create a database. `replication` has the format of `DatabaseEntry.replication`.
 
-        Raises `DatabaseExists`, `InvalidName`, `OutcomeUnknown` or an `Unavailable`.
+        Raises:
+            DatabaseExists: Another database has the name.
+            InvalidName: The name is malformed.
+            OutcomeUnknown: The database may or may not have been created.
+            Unavailable: The cluster cannot serve the request now.
         """
         ...
 
     async def list_page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
         """Return one page of the databases whose names match a pattern, sorted by name.
 
-        Raises an `Unavailable`.
+        Raises `Unavailable` if the registry cannot serve the request now.
         """
         ...
 
     async def lookup(self, name: str) -> DatabaseEntry:
-        """Return a database's catalogue entry.
+        """Return a database's entry in the registry's catalogue.
 
-        Raises `DatabaseNotFound`, `InvalidName` or an `Unavailable`.
+        Raises:
+            DatabaseNotFound: The database does not exist.
+            InvalidName: The name is malformed.
+            Unavailable: The registry cannot serve the lookup now.
         """
         ...
 
@@ -145,11 +158,17 @@ class DatabaseManager(Protocol):
         ...
 
     async def set_replication(self, name: str, replication: str) -> DatabaseEntry:
-        """Change a database's read replication. Raises the errors of `lookup`, or `OutcomeUnknown`."""
+        """Change a database's read replication setting, and return its updated catalogue entry.
+
+        Raises the errors of `lookup`, or `OutcomeUnknown` if the change may or may not have been applied.
+        """
         ...
 
     async def delete(self, name: str) -> None:
-        """Delete a database. Raises the errors of `lookup`, or `OutcomeUnknown`."""
+        """Delete a database.
+
+        Raises the errors of `lookup`, or `OutcomeUnknown` if it may or may not have been deleted.
+        """
         ...
 
     async def undelete(self, name: str, new_name: str) -> DatabaseEntry:

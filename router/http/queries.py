@@ -126,7 +126,7 @@ class QueryRoutes:
 def _split_into_single_statements(sent: Sequence[Sql]) -> list[StatementGroup]:
     """Split the request's SQL into a `StatementGroup` for each statement, so that each gets its own result.
 
-    Raises `RefusedQuery`.
+    Raises `RefusedQuery` if the SQL or its parameters break Cloudflare D1's rules or exceed a limit.
     """
     groups = split_into_statement_groups([SqlWithParams(one.sql, one.params) for one in sent])
     return [StatementGroup((statement,)) for group in groups for statement in group.statements]

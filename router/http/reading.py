@@ -80,7 +80,7 @@ async def read_body(request: Request, max_body_bytes: int = limits.HTTP_BODY_BYT
 async def run_in_thread_if_large(job: Callable[[], ResultT], size: int) -> ResultT:
     """Call `job` and return its result.
 
-    If `size` is large, use a thread, so that other requests can proceed.
+    If `size`, the bytes that the job handles, is large, use a thread so that other requests can proceed.
     """
     return await asyncio.to_thread(job) if size > _RUN_IN_THREAD_THRESHOLD_BYTES else job()
 
@@ -191,7 +191,7 @@ def normalize_name_or_id(text: str) -> str:
 def checked_new_database_name(text: str) -> str:
     """Validate and return the name of a new database.
 
-    Raises `ParameterError`, also if the name looks like an id.
+    Raises `ParameterError` if the name is invalid or looks like a database id.
     """
     if _is_database_id(text):
         raise ParameterError(

@@ -33,9 +33,9 @@ class RequestSession:
         self._query_runner = open_session(target, constraint, Dialect.D1, may_write=may_write)
 
     async def run(self, groups: Sequence[StatementGroup]) -> TimedResponse:
-        """Run the statements in one transaction, or a lone statement without one.
+        """Run the request's statements atomically, and return the response. If one fails, raise its error.
 
-        Raises the query's error.
+        A single statement runs without an explicit transaction, unless it may use OR FAIL.
         """
         statements = tuple([statement for group in groups for statement in group.statements])
         mode = (

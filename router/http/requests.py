@@ -64,9 +64,9 @@ _REQUEST_BODY_DECODER: Final = msgspec.json.Decoder(SqlWithParams | list[SqlWith
 
 
 def decode_request(body: bytes) -> tuple[list[StatementGroup], bool]:
-    """Return the statement groups of a request body, and whether the body is a JSON array.
+    """Parse a JSON request body. Return its statement groups, and whether the body is a JSON array.
 
-    Raises `RefusedQuery`.
+    Raises `RefusedQuery` if the body is malformed, breaks Cloudflare D1's rules or exceeds a limit.
     """
     try:
         with pause_gc():
@@ -107,10 +107,13 @@ def pause_gc() -> Generator[None]:
 
 
 def split_into_statement_groups(sent: Iterable[SqlWithParams]) -> list[StatementGroup]:
-    """Split each SQL string of a request into its statements, and bind its parameters. Raises `RefusedQuery`.
+    """Split each SQL string of a request into its statements, and bind its parameters.
 
-    As in Cloudflare D1, a string with only comments and whitespace gets no group, and a request with only such strings
-    is refused.
+    As in Cloudflare D1, a string with only comments and whitespace gets no group.
+
+    Raises:
+        RefusedQuery: The request has no statement, uses VACUUM, has an invalid parameter, or exceeds
+            a limit.
     """
     entries, groups, remaining = list(sent), list[StatementGroup](), limits.BATCH_STATEMENTS
     if len(entries) > remaining:

@@ -82,11 +82,11 @@ class TokenAuthorizer:
             return False
 
     async def _refresh(self, token_id: str = "") -> None:
-        """Fetch the tokens, unless another fetch has started since this call. Fetches are rate-limited.
+        """Reload the cached API tokens, unless another fetch has started since this call was made.
 
-        Raises `Overloaded` if many requests wait for a fetch, so that unknown clients cannot take the request
-        slots of known ones. Requests with the same token count as one, while they leave half of the slots to
-        others.
+        Fetches are rate-limited. Raises `Overloaded` if too many distinct tokens wait for a fetch, or if
+        waiting requests fill half of the gateway's request slots. Unknown clients therefore cannot take the
+        slots of known ones.
         """
         others = self._refresh_waiters_by_token_id.keys() - {token_id}
         if (

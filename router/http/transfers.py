@@ -46,9 +46,9 @@ class SpoolDirectory:
         self._removal_tasks: set[asyncio.Task[None]] = set()
 
     async def new_path(self) -> Path:
-        """Return a path for a new file.
+        """Return a path for a new import or export file in the spool directory.
 
-        Raises `Overloaded` if the spool exceeds its quota, or `StorageFull`.
+        Raises `Overloaded` if the directory exceeds its quota, or `StorageFull` if the disk is full.
         """
         async with self._lock:
             return await threads.run_in_thread(self._allocate_path_within_quota)
@@ -218,9 +218,9 @@ class TransferTable(Generic[TransferT]):
         self._expiry_timers: dict[str, asyncio.TimerHandle] = {}
 
     def add(self, make: Callable[[], TransferT]) -> str:
-        """Create a transfer with `make` and return its key.
+        """Create an import or export by calling `make`, and return the random key under which it is stored.
 
-        Raises `Overloaded` before that if no slot is free.
+        Raises `Overloaded`, without calling `make`, if the table is full and no entry can be evicted.
         """
         if len(self._transfers) >= limits.HTTP_TRANSFERS and not self.evict_one():
             raise Overloaded(

@@ -30,8 +30,8 @@ class CursorBatchFetcher:
         cursor: The cursor's id.
 
     Attributes:
-        was_recently_read: Any thread sets this when the program reads a row. An unused cursor is renewed only for a
-            while.
+        was_recently_read: Set by any thread when the program reads a row. The lease is no longer renewed
+            after `CURSOR_IDLE_SECONDS` without a read.
     """
 
     def __init__(self, router: Router, actor: str, cursor: str) -> None:

@@ -21,8 +21,8 @@ class Route(msgspec.Struct, frozen=True):
         database_id: The database's id.
         primary: The primary's actor.
         actors_nearest_first: The actors that can serve a read, best first. The list includes the primary.
-        is_nearest_actor_in_shared_host: Whether the first of `actors_nearest_first` runs in a host. Only the host may
-            then open its database file.
+        is_nearest_actor_in_shared_host: Whether the first of those runs in a host actor, which serves many
+            databases. Only the host process may then open its database file.
         on_demand_replica_region: The region of a nearer replica that a session read should start, or "".
     """
 
@@ -100,7 +100,7 @@ class Transport(Protocol):
 
 
 class InProcessReadResult(Protocol):
-    """The rows that an in-process read returned."""
+    """The rows that a client read directly from a replica's file on its node, without calling an actor."""
 
     @property
     def results(self) -> list[Rows]:
@@ -112,9 +112,10 @@ class ReplicaFile(Protocol):
     """The database file of a replica on this node, which the client reads in its own process."""
 
     def read(self, query: Query, seen: Bookmark | None) -> tuple[InProcessReadResult, Bookmark] | None:
-        """Run a read-only query, and return its rows with a bookmark at least as new as the state that was read.
+        """Run a read-only query on the file, and return its rows and a bookmark that covers what it read.
 
-        Return None if the file may be older than `seen`, or if the query must go to an actor for another reason.
+        Return None if the query must go to an actor instead, for example because the file may be older
+        than the bookmark `seen`.
         """
         ...
 

@@ -149,9 +149,7 @@ class QueryRequest(abc.ABC):
     def cancel(self) -> None:
         """Ask the server to interrupt the query, but not before it has run for `LONG_QUERY_SECONDS`.
 
-        `reply` is still set.
-
-        A write may have taken effect, or may still take effect.
+        The `reply` future still completes. A write may have taken effect, or may still take effect.
         """
         if self.reply.done() and not self.reply.cancelled():
             return

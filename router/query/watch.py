@@ -23,7 +23,9 @@ _TRANSIENT_ERRORS: Final = (NoQuorum, Overloaded, Unreachable)
 
 
 async def send_long_poll(router: Router, query: Query) -> tuple[Answer, int]:
-    """Send one long poll, and return its response and the number of attempts.
+    """Send a query that waits on the server for a new commit or a changed result.
+
+    Retry after transient errors. Return the response and the number of attempts.
 
     Raises:
         Unavailable: No primary or replica could serve the poll within `query.seconds`.

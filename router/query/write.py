@@ -79,9 +79,9 @@ class WritePermit:
 
 
 class WriteRequest(QueryRequest):
-    """Sends a query that may write to the primary. Retries reuse its idempotency key, if it has one.
+    """Sends the primary a query that may write. Retries reuse the query's idempotency key, if it has one.
 
-    A query that already has a key is a retry of a write whose outcome is unknown.
+    A query that arrives here with a key is a retry of an earlier write whose outcome is unknown.
     """
 
     _retry_state = WriteAttemptState.NOT_APPLIED

@@ -34,8 +34,9 @@ _ARROW_TYPES: Final[dict[ColumnKind, Any]] = {
 
 
 class ReadPlanDatasource(Datasource):
-    """A Ray datasource with one read task for each partition of a `PartitionedReadPlan`, regardless of Ray's
-    parallelism.
+    """A Ray datasource with one read task for each partition of a `PartitionedReadPlan`.
+
+    It ignores the parallelism that Ray requests.
     """
 
     def __init__(self, plan: PartitionedReadPlan) -> None:
@@ -73,7 +74,7 @@ def dataset_from_plan(plan: PartitionedReadPlan, options: dict[str, Any]) -> ray
 def rows_to_arrow_table(
     columns: tuple[Column, ...] | None, names: list[Value], rows: list[list[Value]]
 ) -> pa.Table:
-    """Convert rows to an Arrow table, with the plan's column types if it has any, and otherwise inferred types."""
+    """Convert rows to an Arrow table with the types of `columns`, or with inferred types if that is None."""
     found = list(zip(*rows, strict=True)) or [()] * len(names)
     types = [None] * len(names) if columns is None else [_ARROW_TYPES[one.kind] for one in columns]
     arrays = [pa.array(values, kind) for values, kind in zip(found, types, strict=True)]

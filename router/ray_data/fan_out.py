@@ -71,10 +71,10 @@ class EncodedResultChunk(msgspec.Struct, frozen=True):
 
 
 async def split_into_name_ranges(pattern: str, parallelism: int) -> list[DatabaseNameRange]:
-    """Split the database names into at most `parallelism` ranges, each with about equally many that match.
+    """Split the names of the matching databases into at most `parallelism` ranges of about equal size.
 
     Raises:
-        ParameterError: No database matches.
+        ParameterError: No database name matches the pattern.
     """
     total = await count_matching_databases(pattern)
     tasks = max(1, min(parallelism, total // MIN_DATABASES_PER_TASK))

@@ -64,9 +64,10 @@ class PartitionQuery(msgspec.Struct, frozen=True):
 class PartitionedReadPlan(msgspec.Struct, frozen=True):
     """The queries that together read all rows of a result from one database.
 
+    Several partitions are all read at exactly `bookmark`. A single one may be read at a later state.
+
     Attributes:
-        columns: The columns of the result at `bookmark`, where every part is read. None if there is only one part,
-            which is read in any state that includes `bookmark`.
+        columns: The result's columns and their types, or None if only one partition was requested.
     """
 
     database: str
@@ -137,10 +138,10 @@ def _describe_columns(source: Past, inner: str, params: Sequence[Value]) -> tupl
 
 
 def _column_summary_sql(name: str) -> str:
-    """Return the SQL expressions that summarize one column's types and numeric range.
+    """Return five SQL aggregates that summarize one column's types and numeric range.
 
-    They give the types of its minimum and maximum, its `_HAS_REAL_FLAG` and `_HAS_LARGE_INTEGER_FLAG` flags, and its
-    lowest and highest number.
+    They are the type of its minimum, the type of its maximum, a bit mask of `_HAS_REAL_FLAG` and
+    `_HAS_LARGE_INTEGER_FLAG`, its lowest number and its highest number.
     """
     it, exact = quote_identifier(name), 1 << 53
     number = f"CASE WHEN typeof({it}) IN ('integer', 'real') THEN {it} END"

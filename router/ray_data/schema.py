@@ -44,7 +44,7 @@ class FanOutSummary(msgspec.Struct):
     failures: dict[str, tuple[str, tuple[str | int | float, ...]]] = {}
 
     def add_rows(self, database: str, names: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:
-        """Record the result of one database."""
+        """Add the row count and column types of one database's result to the summary."""
         self.rows += len(rows)
         for index, name in enumerate(names):
             column = self.columns.setdefault(name, ColumnTypes())

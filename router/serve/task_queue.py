@@ -319,9 +319,9 @@ class TaskQueue(TaskProcessorAdapter):
         return True
 
     def _resolve_in_doubt_claim(self, mine: str) -> dict[str, Any] | None:
-        """Find out whether a claim whose response was lost succeeded. Return the task that it claimed, if any.
+        """Return the task, if any, that this worker claimed with a write whose response was lost.
 
-        Otherwise the claimed task would not run until its lease expires.
+        Without this check, the claimed task would not run until its lease expires.
         """
         find = f"""
             UPDATE serve_tasks SET due = {_NOW_SQL} + ? WHERE queue = ? AND status = 'STARTED' AND result = ?

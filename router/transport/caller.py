@@ -151,9 +151,10 @@ class ClientTransport:
         await self._routing_table.report_unresponsive_primary(name)
 
     async def _send_as_ray_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
-        """Send a request through a Ray method call to the actor or its host, instead of over a direct connection.
+        """Send a request as a Ray method call instead of over a direct connection.
 
-        Raise the same errors as `Transport.send_query`.
+        The call goes to the primary or replica, or to the host actor that runs it. Raise the same errors
+        as `Transport.send_query`.
         """
         if not (host := self._actor_client.host_of(actor)):
             return await backends.ray_backend().send_as_ray_call(actor, payload, seconds)

@@ -22,9 +22,9 @@ _EVICTION_CANDIDATE_COUNT: Final = 8
 
 
 class HostedActorConnection(Connection):
-    """A connection to a hosted primary or replica.
+    """A connection to a primary or replica that runs in a shared host actor.
 
-    It tracks its transactions and transfers, which closing would end.
+    It tracks its open transactions, exports and imports, because closing the connection would end them.
     """
 
     _last_query_time_by_transaction: dict[bytes, float] | None = None
@@ -69,7 +69,10 @@ class HostedActorConnection(Connection):
 
 
 class ChannelCache:
-    """The open channels, by actor name. Beyond `MAX_OPEN_CHANNELS`, it closes the least recently used idle ones."""
+    """A client's open channels (multiplexed connections) to hosted primaries and replicas, by actor name.
+
+    Beyond `MAX_OPEN_CHANNELS`, it closes the least recently used idle ones.
+    """
 
     def __init__(self, transaction_seconds: float) -> None:
         self._transaction_timeout_seconds = transaction_seconds
@@ -87,7 +90,7 @@ class ChannelCache:
         return found[0]
 
     def add(self, actor: str, connection: HostedActorConnection) -> None:
-        """Keep a new channel until it closes."""
+        """Cache a new channel to an actor until it closes. If too many are open, close old idle ones."""
         self._open_channels[actor] = connection, boottime()
         self._open_channels.move_to_end(actor)
         connection.on_closed(lambda _: self._on_channel_closed(actor, connection))

@@ -26,10 +26,12 @@ from raylite.router.transport.latency import RoundTripSamples, ping_until_closed
 
 
 class ConnectionPool:
-    """One multiplexed connection per actor for the event loop, and idle blocking connections for other threads.
+    """A client's connections to primaries and replicas.
 
-    A dedicated actor has its own socket. A hosted primary or replica has a channel on the shared socket to its
-    host, and no blocking connection.
+    The event loop uses one multiplexed connection per actor. Other threads borrow blocking connections.
+
+    A dedicated actor has its own socket. A primary or replica in a host actor has a channel on the
+    shared socket to that host actor, and no blocking connection.
     """
 
     def __init__(
@@ -74,9 +76,9 @@ class ConnectionPool:
             raise Unreachable(actor, f"the attempt to connect to this actor {outcome}") from None
 
     async def get_or_dial(self, actor: str) -> Connection:
-        """Return the connection to the actor, without a timeout.
+        """Return the connection to the actor, and connect first if necessary, without a timeout.
 
-        Waiters share one dial, which outlives a cancelled waiter.
+        Concurrent callers share one connection attempt, which continues if a caller is cancelled.
         """
         if (connection := self.get_if_open(actor)) is not None:
             return connection
@@ -103,7 +105,7 @@ class ConnectionPool:
         return await self._connect(actor, endpoint)
 
     async def _open_channel(self, actor: str, shared_socket: MultiplexedSocket) -> Connection:
-        # After a refusal the caller refreshes its route, and with it `locations`. Asking the registry here instead
+        # After a refusal the caller refreshes its route, and with it the host. Asking the registry here instead
         # would cost one call for each guest of a host that has restarted.
         connection = await shared_socket.open_channel(actor, self._client_side_actor, HostedActorConnection)
         self._channels.add(actor, connection)

@@ -57,12 +57,12 @@ class LocalReplicas:
         self._read_reporter = InProcessReadReporter(call)
 
     def get(self, route: Route) -> ReplicaReader | None:
-        """Return the route's nearest replica if it is on this node.
+        """Return a reader for the file of the route's nearest replica, or None if it cannot be read locally.
 
         A miss is cached for `IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS`.
 
-        In-process reads do not reset the database's idle timer. To prevent hibernation, this periodically returns
-        None, which sends one read to the actor.
+        Reading the file does not reset the database's idle timer. To prevent hibernation, this periodically
+        returns None, which sends one read to the actor.
         """
         if route.is_nearest_actor_in_shared_host:
             return None

@@ -17,10 +17,11 @@ _MAX_TRACKED_PROCESSES: Final = 1024
 
 
 class RegistryLookupBudget:
-    """Limits a client's registry lookups, with a token bucket for each host or dedicated actor.
+    """Limits a client's registry lookups, with a token bucket for each host actor or dedicated actor.
 
-    The token is refunded if the database responds after the lookup. So a working host can have any number of its
-    databases woken, and a failed host causes few lookups, however many of its databases have waiting queries.
+    The token is refunded if the database responds after the lookup. So a working host actor can have any
+    number of its databases woken. A failed one causes few lookups, however many of its databases have
+    waiting queries.
     """
 
     def __init__(self) -> None:
@@ -45,9 +46,9 @@ class RegistryLookupBudget:
             self._token_bucket_full_at_by_process[process] -= 1 / LOOKUPS_PER_SECOND
 
     def try_claim_unresponsive_report(self, primary: ActorPlacement, now: float) -> bool:
-        """Return whether the primary may be reported as unresponsive now, and if so, record the report's time.
+        """Return whether the primary may be reported as unresponsive now, and if so, record the time.
 
-        One report covers all databases of a host.
+        Reports are rate-limited per process, so one report covers all databases of a host actor.
         """
         process = primary.host or primary.actor
         if (

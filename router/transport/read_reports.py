@@ -13,10 +13,10 @@ from raylite.policies.read_counts import MIN_REPORT_INTERVAL_SECONDS
 
 
 class InProcessReadReporter:
-    """Reports the counts of in-process reads to each replica, at most once in `MIN_REPORT_INTERVAL_SECONDS`.
+    """Tells each replica how many reads this client has run directly on the replica's file.
 
-    Without reads it has no task and no timer.
-    A report is never repeated, so a failed one loses its counts and cannot double them.
+    It reports at most once in `MIN_REPORT_INTERVAL_SECONDS`, and has no task or timer without reads.
+    A failed report is not retried, so reads can go uncounted but are never counted twice.
 
     Attributes:
         tracked_readers: The files that are being read, each with its replica and database id.

@@ -27,7 +27,11 @@ REQUEST_RETRY_INTERVAL_SECONDS: Final = 5.0
 
 
 def on_demand_replica_region(entry: RouteEntry, region: str, regions: Regions) -> str:
-    """Return the region whose on-demand replica a client in `region` should start, or ""."""
+    """Return the nearest region in which a client in `region` can have a replica started on demand.
+
+    Return "" if there is none, or if it is another region that is no nearer than the primary or a
+    running replica.
+    """
     if not entry.on_demand_regions or region in entry.on_demand_regions:
         return region if entry.on_demand_regions else ""
 
@@ -44,7 +48,10 @@ def on_demand_replica_region(entry: RouteEntry, region: str, regions: Regions) -
 
 
 class ReplicaStartRequester:
-    """Asks the registry to start on-demand replicas, once each and in the background. No query waits for that."""
+    """Asks the registry to start on-demand replicas, in the background so that no query waits.
+
+    Each replica is requested at most once in `REQUEST_RETRY_INTERVAL_SECONDS`.
+    """
 
     def __init__(self, call: ActorCall) -> None:
         self._call_actor, self._loop = call, asyncio.get_running_loop()

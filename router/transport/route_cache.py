@@ -101,7 +101,7 @@ def build_routing_candidates(
 ) -> tuple[Candidate, ...]:
     """Return the `Candidate` objects for a routing policy to rank: the replicas, and then the primary.
 
-    A hosted actor gets the round-trip time of its host.
+    A primary or replica that runs in a host actor gets the round-trip time of that host actor.
     """
 
     def candidate(one: ActorPlacement) -> Candidate:

@@ -75,15 +75,16 @@ class RouteRecord:
 
 
 class RoutingTableWatcher:
-    """Keeps the routes of a client's `MAX_ROUTES_PER_CLIENT` most recently used databases up to date, on one event
-    loop.
+    """Keeps the routes of a client's most recently used databases up to date.
+
+    It holds at most `MAX_ROUTES_PER_CLIENT` routes, and belongs to one event loop.
 
     Attributes:
         route_records_by_name: The records by database name. Any thread may look one up.
         policy: The routing policy.
-        unresponsive_hosts: The hosts that do not respond to the routing actor.
-        route_change_listeners: Called with a name after its record has changed, and with None after a change that
-            affects all.
+        unresponsive_hosts: The host actors that do not respond to the routing actor.
+        route_change_listeners: Called with a database's name after its record has changed, and with None
+            after a change that affects all databases.
     """
 
     def __init__(self, settings: Settings, peers: PeerActorClient) -> None:
@@ -153,13 +154,13 @@ class RoutingTableWatcher:
     async def wait_for_route_change(self, name: str, seconds: float, *, had_route: bool) -> None:
         """Wait at most `seconds` for a new route to an unresponsive database.
 
-        Ask the registry if the lookup budget allows.
+        Also look up the route in the registry, if the rate limit for lookups allows it.
         """
         record, now = self._get_or_create_record(name), self._loop.time()
         if record.route is None and had_route and now >= record.next_immediate_retry_at:
             record.next_immediate_retry_at = (
                 now + MIN_RECHECK_INTERVAL_SECONDS
-            )  # the route has just been withdrawn, so `entry` wakes it
+            )  # the route has just been withdrawn, so `get_route` wakes it
             return
         self._recheck_route(name, record)
         await asyncio.wait([self._next_route_change_future(record)], timeout=seconds)
@@ -437,9 +438,9 @@ def _wake_waiters(record: RouteRecord) -> None:
 
 
 def _load_routing_policy(policy: bytes) -> RoutingPolicy | None:
-    """Load a custom policy. Return None if there is none, or with a warning if it cannot be loaded.
+    """Unpickle a custom routing policy. Return None if there is none. On failure, warn and return None.
 
-    Unpickling is safe here: the policy comes from a driver of this cluster, which can already run any Ray task.
+    Unpickling is safe: the policy comes from a driver of this cluster, which can already run any Ray task.
     """
     if not policy:
         return None

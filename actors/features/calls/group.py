@@ -142,7 +142,7 @@ class FunctionCallGroup(JobGroup):
             self.function_process.close()
 
     def _run_call(self, job: WriteJob, evict_at: float, free_bytes: int) -> int:
-        """Run one call, and return the bytes that its result and its recorded queries take."""
+        """Run one function call, and return the size in bytes of its result and its recorded queries."""
         call, file = job.query, self._primary_file
         assert isinstance(call, Call), "the writer groups calls only with calls"
         result = file.find_result_by_idempotency_key(call)

@@ -80,7 +80,7 @@ class CallJob(WriteJob):
         return f"the call on database {database!r} timed out waiting for a process to run its function"
 
     def add_failure_details(self, failure: Failure, execution: ExecutionResult) -> Failure:
-        """Add the function's exception and output to the failure."""
+        """Return the failure response with the exception and printed output of the user's function added."""
         if not execution.results:
             return failure
         returned = CallOutput.from_rows(execution.results[0])

@@ -50,10 +50,10 @@ class FunctionProcess:
 
 
 class FunctionProcessPool:
-    """Starts up to `size` processes on demand, and lends each to one database at a time.
+    """A pool of up to `size` child processes that run users' functions. They are started on demand.
 
-    A database takes a process only when its writer is free, and databases that wait take turns. All methods belong to
-    the event loop.
+    Each is lent to one database at a time. A database takes a process only when its writer is free, and
+    databases that wait take turns. Call all methods on the event loop.
     """
 
     def __init__(self, config: Config, size: int) -> None:

@@ -15,7 +15,7 @@ _CHILD_MODULE: Final = "raylite.router.function_process.child"
 
 
 class ChildProcessHandle(Pipe, Protocol):
-    """A process that runs functions, and the primary's end of its pipe."""
+    """The primary's interface to a child process that runs users' functions, including the pipe to it."""
 
     def is_alive(self) -> bool:
         """Return whether the process is still running."""

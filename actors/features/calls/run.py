@@ -264,7 +264,10 @@ class FunctionCallRunner:
     # Limits
 
     def _raise_if_must_stop(self) -> None:
-        """Raise if the function was interrupted, cancelled or evicted, or has exceeded its time or memory limit."""
+        """Raise if the user's function was interrupted or cancelled, or has exceeded its time or memory limit.
+
+        Raise `CallEvictedFromGroup` if earlier calls in its transaction have waited too long to commit.
+        """
         if self._is_interrupted():
             raise Interrupted("the function")
         if self.call.number in cancelled_query_numbers:
@@ -290,9 +293,9 @@ class FunctionCallRunner:
             raise LimitExceeded(what, process.resident_bytes, limit, "bytes", _MEMORY_LIMIT_ADVICE)
 
     def _check_process_after_call(self, finished: Finished) -> None:
-        """Check the process's memory after a function has ended.
+        """Raise `LimitExceeded` if the user's function, which has just ended, exceeded its memory limit.
 
-        Kill the process if the function left a thread running or much memory in use.
+        Otherwise kill its process if it left a thread running, or more than half of that limit in use.
         """
         limit, now = self._context.config.function_memory_bytes, boottime()
         if finished.is_out_of_memory:

@@ -42,7 +42,10 @@ class ChangeBuffer:
         return self._record_entry_count > 0
 
     def add(self, entry: FeedEntry, table: FeedTable | None = None) -> None:
-        """Append a change feed entry. `table` is required for a `RowChangeEntry`. Raises `StorageFull`."""
+        """Append a change feed entry. `table` is required for a `RowChangeEntry`.
+
+        Raises `StorageFull` if the temporary file cannot be written.
+        """
         encoded, entries = msgspec.msgpack.encode(entry), 1
         if table is not None and table is not self._last_entry_table:
             encoded, entries = (
@@ -64,7 +67,8 @@ class ChangeBuffer:
     def parts(self) -> Iterator[tuple[bytes, bool]]:
         """Yield the buffered records in order, as parts of at most `FEED_RECORD_BYTES`.
 
-        Each part comes with a flag that is True if the next part belongs to the same record. Raises `StorageFull`.
+        Each part comes with a flag that is True if the next part belongs to the same record. Raises
+        `StorageFull` after an I/O error on the temporary file.
         """
         if self._spill_file is not None:
             with self._translate_disk_errors():

@@ -183,7 +183,10 @@ class FeedStore:
 
 
 def remove_feed(connection: Connection) -> None:
-    """Erase the feed from a private copy of a database, if it has one. Raises APSW's errors."""
+    """Erase the change feed's tables, if any, from a private copy of a database.
+
+    If SQLite fails, APSW's exception is raised unchanged.
+    """
     find = f"SELECT rowid FROM sqlite_schema WHERE type = 'table' AND lower(name) GLOB '{FEED_TABLE_PREFIX}*'"
     while found := list(connection.execute(find)):
         scratch = f"_raylite_{machine.token_hex(8)}"

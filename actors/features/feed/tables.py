@@ -57,7 +57,8 @@ class FeedSettingsPlanner:
     ) -> tuple[FeedSettings, list[RecordingGapEntry]]:
         """Return the feed's settings after a request to enable or disable tables, or to change the retention.
 
-        Also return a gap entry for each table that is enabled again. Raises `Invalid`.
+        For each table that is enabled again, also return a feed entry which says that changes may be missing.
+        Raises if a table is missing or cannot be recorded, there are too many, or the retention is invalid.
         """
         tables = {casefold_table_name(one.name): one for one in settings.tables}
         absent = {casefold_table_name(name): name for name in settings.absent}

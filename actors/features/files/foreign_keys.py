@@ -127,7 +127,10 @@ class ImportForeignKeyChecker:
             self._switch_off_for_statement()
 
     def check_changed_tables(self) -> None:
-        """Raise `ConstraintError` if an affected table violates a foreign key. Do nothing unless a check is pending."""
+        """Raise `ConstraintError` if a table that the import affected violates a foreign key.
+
+        Does nothing unless the import has postponed a check, for example to run without foreign keys.
+        """
         if not self._needs_violation_check:
             return
         changed = self._changed_tables | (self._read_table_names() - self._tables_before_import)

@@ -11,9 +11,10 @@ from raylite.actors.sqlite.functions import add_functions
 
 
 def register_schema_sql_functions(connection: apsw.Connection) -> None:
-    """Register the SQL functions that constraints and indexes may call, on a connection to an import or export.
+    """Register the SQL functions that a schema's constraints and indexes may call.
 
-    The virtual tables of the vec1 extension stay unavailable.
+    This is for a connection to a file that is being imported or exported. The virtual tables of the vec1
+    extension stay unavailable.
     """
     add_functions(typed_connection(connection))
     load_regexp(connection)

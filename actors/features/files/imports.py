@@ -103,14 +103,14 @@ class FileImport:
 
 
 class ImportJob(InternalWriteJob):
-    """Applies a whole file in one transaction."""
+    """A job in the primary's write queue that imports a whole uploaded file in one transaction."""
 
     def __init__(self, load: FileLoadState, seconds: float) -> None:
         super().__init__(seconds)
         self._load_state = load
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
-        """Apply the file. After an error, the database is unchanged."""
+        """Import the uploaded file into the database. After an error, the database is unchanged."""
         return file.run_with_engine(
             lambda engine: apply_uploaded_file(engine, self._load_state, seconds, refusal)
         )

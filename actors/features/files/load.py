@@ -124,7 +124,10 @@ def _load_sqlite_file(engine: Engine, load: FileLoadState) -> Error | None:
 
 
 def open_immutable_database(path: Path) -> apsw.Connection:
-    """Open a database file that never changes. It stays readable even if it is removed. Raises `Unreachable`."""
+    """Open a database file that never changes. The connection can still read it after it is deleted.
+
+    If SQLite cannot open the file, this raises the matching raylite error, such as `Unreachable`.
+    """
     try:
         return apsw.Connection(*immutable_uri_and_flags(path))
     except apsw.Error as error:

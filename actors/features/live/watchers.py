@@ -113,7 +113,7 @@ class _LiveQueryRun:
 
 
 class _LiveQuerySemaphores:
-    """Two semaphores that limit how many fast and how many slow live queries run at once, to `width` each."""
+    """Two semaphores that let `width` fast live queries and `width` slow ones run at once."""
 
     def __init__(self, width: int) -> None:
         self.fast_queries, self.slow_queries = asyncio.Semaphore(width), asyncio.Semaphore(width)
@@ -187,7 +187,7 @@ class LongPollServer:
         return waiter.response
 
     def on_commit(self) -> None:
-        """Wake the queries that wait for a commit, because readers now see a new one."""
+        """Wake the live queries that wait to run again, because a new commit has become visible to readers."""
         if self._poll_groups_awaiting_commit:
             sleeping, self._poll_groups_awaiting_commit = self._poll_groups_awaiting_commit, {}
             for group in sleeping:

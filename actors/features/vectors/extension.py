@@ -74,7 +74,7 @@ class VectorExtension(EngineExtension):
         return self._may_have_indexes and (first_word(sql) == "ALTER" or changes_triggers(sql))
 
     def should_wrap_script_statements(self, sql: str) -> bool:
-        """Return whether the script may alter a table or a trigger while the database has an index."""
+        """Return whether the SQL script may alter a table or a trigger while the database has a vector index."""
         return (self._may_have_indexes or VECTOR_OBJECT_PREFIX in sql) and _ALTER_OR_TRIGGER_PATTERN.search(
             sql
         ) is not None

@@ -40,7 +40,10 @@ _CENTROIDS_PER_CODEBOOK: Final = 256
 
 
 def load_extension(connection: Connection) -> None:
-    """Load the unrestricted vec1 extension. The connection must not run any user's SQL."""
+    """Load the vec1 vector search extension with all its functions and modules.
+
+    Some of them are not allowed to users, so the connection must not run any user's SQL.
+    """
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
     connection.load_extension(str(EXTENSION_PATH))
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)

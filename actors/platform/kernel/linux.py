@@ -91,7 +91,7 @@ def set_tcp_timeout(connected: socket.socket, seconds: int) -> None:
 
 
 def limit_memory(extra_bytes: int) -> bool:
-    """Lower the limit on the address space. A lower limit that the process already has is kept."""
+    """Limit the growth of this process's address space to `extra_bytes`. An existing lower limit is kept."""
     used_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
     soft, hard = resource.getrlimit(resource.RLIMIT_AS)
     if soft == resource.RLIM_INFINITY or soft > used_bytes + extra_bytes:

@@ -123,7 +123,7 @@ def wait_until_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
 
 
 def listen_on_unix_socket(name: str) -> socket.socket | None:
-    """Return None. There are no abstract sockets, so the processes of one machine use TCP."""
+    """Return None instead of a socket. macOS has no abstract Unix sockets, so local processes use TCP."""
     return None
 
 
@@ -163,9 +163,9 @@ def name_thread(name: str) -> None:
 
 
 def thread_cpu_usage(pid: int, name: str) -> tuple[int | None, float]:
-    """Return an activity counter and CPU seconds for a process, because macOS does not expose its threads.
+    """Return placeholders for a thread's activity counter and CPU seconds, which macOS does not expose.
 
-    A stopped process gives (0, 0). Any other gives (None, 0), which means that it may be running.
+    The result is (0, 0) if the process is stopped. Otherwise it is (None, 0): the thread may be running.
     """
     import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly
 

@@ -17,12 +17,14 @@ from raylite.policies.system import (
 
 
 class AwakeDatabases:
-    """Mirrors the committed entries of the awake databases, so that frequent requests need no catalogue read.
+    """An in-memory copy of the committed catalogue entries of the databases that are not hibernating.
+
+    It saves frequent requests a catalogue read.
 
     Attributes:
-        entries_by_name: The entries.
+        entries_by_name: The catalogue entries, by database name.
         dedicated_database_names: The names of the active databases that have their own actors.
-        hosted_database_count: The number of databases whose primaries run in hosts.
+        hosted_database_count: The number of databases whose primaries run in shared host actors.
     """
 
     def __init__(self) -> None:
@@ -54,36 +56,40 @@ class AwakeDatabases:
         return self.entries_by_name.get(self._names_by_id.get(database_id, ""))
 
     def host_of(self, actor: str) -> str:
-        """Return the host of a primary or replica, or "" if it is not hosted."""
+        """Return the name of the host actor that runs a primary or replica, or "" if none does."""
         entry = self.entries_by_name.get(database_of_actor(actor))
         return entry.hosts_by_actor.get(actor, "") if entry else ""
 
     @property
     def occupied_hosts(self) -> list[str]:
-        """The names of the hosts that run at least one primary or replica."""
+        """The names of the host actors that run at least one primary or replica."""
         return [host for host, guests in self._guests_by_host.items() if guests]
 
     def guests(self, host: str) -> list[str]:
-        """Return the names of a host's guests."""
+        """Return the names of the primaries and replicas that are assigned to a host actor."""
         return [*self._guests_by_host.get(host, ())]
 
     def guest_configs(self, host: str) -> tuple[GuestConfig, ...]:
-        """Return the configurations of a host's guests, primaries first."""
+        """Return the configurations of the primaries and replicas assigned to a host actor, primaries first."""
         return tuple(
             guest_config(self.entries_by_name[database_of_actor(one)], one)
             for one in sorted(self.guests(host))
         )
 
     def occupied_slot_count(self, host: str) -> int:
-        """Return the number of actors in a host, or of dedicated databases if `host` is "". Reserved slots count."""
+        """Return the number of primaries and replicas that occupy or have reserved a slot in a host actor.
+
+        If `host` is "", count the databases that have or have reserved dedicated actors instead.
+        """
         placed = self._guests_by_host.get(host, {}) if host else self.dedicated_database_names
         return len(placed) + sum(one == host for one in self._reserved_host_by_actor.values())
 
     @contextlib.contextmanager
     def reserve_slot(self, actor: str, host: str) -> Generator[None]:
-        """Count an actor toward a host's load during the block, while the caller commits the actor's placement.
+        """Reserve a slot in a host actor for a primary or replica, for the duration of the `with` block.
 
-        If `host` is "", count the actor toward the dedicated databases.
+        The caller commits the placement inside the block. If `host` is "", the reservation counts toward the
+        limit on databases with dedicated actors.
         """
         self._reserved_host_by_actor[actor] = host
         try:

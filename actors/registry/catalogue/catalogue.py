@@ -81,7 +81,10 @@ class Catalogue:
         await schema.migrate(self._run_statements)
 
     async def check_lease(self) -> None:
-        """Raise an `Error` unless this registry has a lease, and so no successor has changed the catalogue."""
+        """Raise an `Error` unless this registry holds the lease on the catalogue's database.
+
+        The lease proves that no newer registry has changed the catalogue.
+        """
         await self.run("SELECT 1")
 
     async def insert(self, entry: DatabaseEntry, former: str = "") -> None:
@@ -231,8 +234,9 @@ class Catalogue:
         return count
 
     async def add_replica_regions(self, regions: Sequence[str]) -> None:
-        """Add replicas in `regions` to the entry of each database that is not awake, where its replication setting asks
-        for them.
+        """Add `regions` to the replica regions of the databases that are not awake.
+
+        Each database gets only the regions that its replication setting asks for.
         """
         for replication, replicas in await self.run("SELECT DISTINCT replication, replicas FROM databases"):
             before = _decode_regions(replicas)
@@ -306,9 +310,10 @@ class Catalogue:
         )
 
     async def remove_tombstone(self, database_id: str) -> None:
-        """Remove a tombstone whose objects have left cold storage, provided that the followers have dropped it too.
+        """Remove a deleted database's tombstone, unless followers may still hold the database's data.
 
-        The former id of a restored database stays.
+        Call this once its objects are gone from cold storage. An undeleted database can still be found by its
+        former id afterwards.
         """
         await self._run_statements(
             Statement("DELETE FROM deleted WHERE id = ? AND told", (database_id,)),
@@ -323,10 +328,10 @@ class Catalogue:
         return bool(await self.run("SELECT id FROM systems WHERE id = ?", system_id))
 
     async def record_system_rebuild(self, system_id: str, rebuilt: Mapping[str, RecoveryPoint]) -> None:
-        """Record a rebuild of the whole system from cold storage, in one transaction: store each database's recovery
-        point and clear its members.
+        """Record that the whole system was rebuilt from cold storage.
 
-        Tombstones lose their members too. The catalogue's history then diverges from the lost system's.
+        One transaction stores each database's recovery point, and clears the follower memberships of all
+        databases and tombstones. The catalogue's history then diverges from the lost system's.
         """
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT key, value FROM json_each(?)"
         await self._run_statements(

@@ -111,7 +111,7 @@ class DatabaseEntryStore:
     # The caller of each of the following methods holds the lock.
 
     async def commit_entry(self, entry: DatabaseEntry, members: Members | None = None) -> DatabaseEntry:
-        """Store a changed entry, with new members if they are given, and return it."""
+        """Store a database's changed catalogue entry, with new members if given. Return the stored entry."""
         with self._mark_for_reload_on_error(entry.name):
             await self.catalogue.update(entry, members)
         current = self.awake_databases.find_by_id(entry.database_id) or entry

@@ -70,7 +70,7 @@ class CataloguePrimary(Primary):
 
     @property
     def epoch(self) -> int:
-        """The primary's epoch, or 0."""
+        """The epoch (Raft term) of the catalogue's primary, or 0 before it has one."""
         return self._current_epoch()
 
     @property
@@ -83,7 +83,7 @@ class CataloguePrimary(Primary):
         return self._time_us()
 
     def has_quorum(self) -> bool:
-        """Return False if it is known that too few followers respond."""
+        """Return whether a quorum of the catalogue's followers responds. Assume so unless known otherwise."""
         leader = self._leader_state()
         return leader is None or leader.voters.has_responsive_quorum(boottime())
 

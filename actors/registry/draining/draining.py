@@ -57,7 +57,7 @@ class DrainCoordinator:
         self._drain_check_lock, self._drain_check_requested = asyncio.Lock(), asyncio.Event()
 
     async def run(self) -> None:
-        """Check for drains until cancelled."""
+        """Periodically look for draining nodes and advance their drains, until cancelled."""
         self._catalogue_primary.spawn(
             self._follower_replacer.run(self._node_evacuator.critical_moves_done_event)
         )

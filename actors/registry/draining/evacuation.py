@@ -198,7 +198,7 @@ class NodeEvacuator:
             await self._database_mover.relocate_dedicated_actor(actor, node, destination)
 
     async def _move_host(self, host: HostSupervisor) -> None:
-        """Move all hosted actors out of a draining host, the busiest first, and then stop the host."""
+        """Move all primaries and replicas out of a host actor, the busiest first, and then stop that actor."""
         if not host.is_draining:
             await host.refresh_host_node()
             return
@@ -220,7 +220,11 @@ class NodeEvacuator:
             await self._database_mover.evacuate_guest(actor, source, node, limits.DRAIN_TRANSACTION_SECONDS)
 
     async def _prefetch_database(self, entry: DatabaseEntry, node: str) -> None:
-        """Download a database to a node while the old primary serves. Raise if the primary should stay for now."""
+        """Download a database's file to the node that its primary will move to, while the old primary serves.
+
+        Raises an `Error` if the move must wait: the download failed, or the primary's current node may hold the
+        only evidence of a lost write.
+        """
         actor, state = primary_name(entry.name), ""
         primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host)
         with contextlib.suppress(Error):  # a silent primary moves too, and the followers have its whole log

@@ -54,11 +54,11 @@ class FollowerClient:
     async def send_request(
         self, follower: str, message: m.InspectLog | m.Drop | m.CheckLogs | m.ReadChunks
     ) -> object:
-        """Send a request and return the response, or raise an `Error`."""
+        """Send a request to the named follower and return its response. Raises an `Error` if the call fails."""
         return await self._send_request(follower, message)
 
     async def inspect_log(self, database_id: str, member: Member) -> object:
-        """Return the state of a database's log on one member, or raise an `Error`."""
+        """Return the state of a database's log on one follower. Raises an `Error` if the call fails."""
         return await self.send_request(member.follower, m.InspectLog(database_id))
 
     async def find_responsive_followers(self, followers: Sequence[str]) -> list[str]:

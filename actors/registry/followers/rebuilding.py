@@ -53,9 +53,10 @@ def _format_recovery_retry_message(error: Error) -> str:
 
 
 class DatabaseRebuilder:
-    """Rebuilds databases that have lost their quorum from cold storage, and records their recovery points.
+    """Rebuilds databases from cold storage after they have lost their quorum.
 
-    `rebuilt` is the catalogue's own recovery point, or None if the system was never rebuilt.
+    It records each database's recovery point: the last log entry that was recovered. `rebuilt` is the
+    catalogue's own recovery point, or None if the system was never rebuilt.
 
     Attributes:
         last_error_message: Why the recovery of the system is waiting, or "".
@@ -119,9 +120,10 @@ class DatabaseRebuilder:
     async def choose_recovery_point(
         self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
     ) -> RecoveryPoint:
-        """Return a database's recovery point. See `Registry.recover`. `present` has the followers on live nodes.
+        """Return the log position from which a database that has lost its quorum will continue.
 
-        First copy to cold storage the entries that only the longest surviving log has. They may have been acknowledged.
+        First copy to cold storage the entries that only the longest surviving log has, because they may have
+        been acknowledged. `present` has the followers on live nodes. See `Registry.recover`.
         """
         if not self._settings.cold:
             raise NotAllowed(

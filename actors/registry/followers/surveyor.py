@@ -34,11 +34,11 @@ class _DiskScanRetry(msgspec.Struct, frozen=True):
 
 
 class NodeSurveyor:
-    """Keeps an actor running for each follower on a live node, and starts followers on more nodes when needed.
+    """Keeps the follower actors on live nodes running, and starts followers on more nodes when needed.
 
-    The surveyor scans a node's disk once when the node joins, because the node may have brought a journal. It uses the
-    node only for a reason that `storage_nodes.nodes_for_new_followers` accepts. With virtual regions there is only one
-    node, and no scan.
+    A node's disk is scanned once when the node joins, because it may hold a follower's journal.
+    `storage_nodes.nodes_for_new_followers` decides which nodes get a new follower. With simulated regions
+    there is only one node, and no scan.
 
     Attributes:
         follower_sites: The current or last location of each follower.
@@ -140,7 +140,10 @@ class NodeSurveyor:
         ]
 
     async def start_follower_on_unused_node(self) -> None:
-        """Start a follower on one more node, if any is unused, to replace another follower. Raises an `Error`."""
+        """Start a replacement follower on a usable node that has no follower yet, if there is such a node.
+
+        Raises an `Error` if a request to the cluster fails.
+        """
         if self._usable_nodes_without_followers():
             held = {site.node for site in self.follower_sites if site.node in self._live_nodes_by_id}
             count = sum(self._live_nodes_by_id[node].suitability < NodeSuitability.EXCLUDED for node in held)

@@ -55,10 +55,12 @@ class DatabaseDeleter:
                 return
 
     async def _quiesce_and_upload(self, entry: DatabaseEntry) -> float:
-        """Quiesce the primary, which uploads its last writes.
+        """Have a database's primary stop serving and upload its last writes to cold storage.
 
-        Return the time until which the primary accepts no write. Return infinity if the upload was given up, and minus
-        infinity if the caller must read the database's entry again and retry.
+        Returns:
+            The `boottime` until which the primary is certain to accept no write.
+            Infinity if the upload was given up, so that the deletion proceeds without it.
+            Minus infinity if the database has hibernated or been deleted, so that the caller must start over.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.LAST_UPLOAD_SECONDS):

@@ -38,11 +38,11 @@ Its primary can be idle for days while a replica is in use.
 
 
 class Hibernator:
-    """Stops the primaries and replicas of idle databases, whether dedicated or hosted.
+    """Stops the primaries and replicas of idle databases, in dedicated actors and in shared host actors.
 
     Attributes:
-        hibernate_after_seconds: The idle time after which a database hibernates, or 0 if only a full host hibernates
-            databases.
+        hibernate_after_seconds: The idle time after which a database hibernates. With 0, databases
+            hibernate only to make room in a full host actor.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Hibernator:
         self._guest_close_retry_times_by_host: dict[str, dict[str, float]] = {}
 
     async def hibernate_if_idle(self, entry: DatabaseEntry) -> bool:
-        """Hibernate a database if it has been idle for `seconds`. Return whether it hibernated."""
+        """Hibernate a database if it has been idle for `hibernate_after_seconds`. Return whether it hibernated."""
         # With a short idle time, no primary would run long enough to compact its followers' logs.
         return await self.hibernate(
             entry,
@@ -72,11 +72,11 @@ class Hibernator:
     async def hibernate(
         self, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool, is_evicted: bool = False
     ) -> bool:
-        """Hibernate a database if all its actors have been idle for `idle_seconds`. Return whether it hibernated.
+        """Hibernate a database if all its actors have been idle for `idle_seconds`. Return True on success.
 
         Raises:
-            Unreachable: Ray's head does not respond, so a wake could not start an actor. An evicted database
-                hibernates nevertheless, because it wakes in a host.
+            Unreachable: Ray's head node does not respond, so no actor could be started to wake the database.
+                `is_evicted` skips this check, because an evicted database wakes in a host actor.
         """
         if not self._reconciler.has_host_received_full_guest_list(entry):
             return False
@@ -109,7 +109,7 @@ class Hibernator:
         return True
 
     def unclosable_guests(self, host: str) -> tuple[str, ...]:
-        """Return the guests of a host that recently could not be closed."""
+        """Return the names of the primaries and replicas in a host actor that recently could not be closed."""
         now = boottime()
         self._guest_close_retry_times_by_host[host] = {
             actor: at for actor, at in self._guest_close_retry_times_by_host.get(host, {}).items() if at > now
@@ -117,9 +117,9 @@ class Hibernator:
         return tuple(self._guest_close_retry_times_by_host[host])
 
     def on_host_report(self, host: str, report: HostReport) -> None:
-        """Close a host's actors that are due to hibernate.
+        """Close the primaries and replicas that a host actor reports as idle for long enough to hibernate.
 
-        If the host is nearly full, also close the longest idle ones.
+        If the host actor is nearly full, also close those that have been idle longest.
         """
         awake, closing, kept = (
             self._databases.awake_databases,
@@ -189,9 +189,9 @@ class Hibernator:
 async def quiesce_primary(
     cluster: Cluster, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool
 ) -> Members | None:
-    """Quiesce a database's primary if it has been idle for `idle_seconds`.
+    """Ask a database's primary to stop serving and upload its log, if it has been idle for `idle_seconds`.
 
-    Return its members, or None if it refuses.
+    Return the database's follower membership, or None if the primary continues to serve.
     """
     seconds = limits.QUIESCE_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
     primary = cluster.actor_proxy(Primary, primary_name(entry.name), host=entry.primary_host, seconds=seconds)

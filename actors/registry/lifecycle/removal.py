@@ -72,10 +72,11 @@ class FollowerDataRemover:
     async def _drop_database_on_followers(
         self, deleted: Tombstone, present: Collection[str], responsive: set[str], seconds: float
     ) -> bool:
-        """Ask followers to drop a deleted database. Return whether all present followers and former members have.
+        """Ask the `responsive` followers to drop a deleted database's data.
 
-        A follower that fails is removed from `responsive`, and is skipped until the next round. `seconds` is the time
-        since the deletion.
+        Return whether all `present` followers and the database's last members have confirmed the drop. Absent
+        members count only until `seconds`, the time since the deletion, reaches `FOLLOWER_GONE_SECONDS`.
+        A follower that fails is removed from `responsive`, and is skipped until the next round.
         """
         done = self._followers_that_confirmed_drop.setdefault(
             (deleted.database_id, seconds >= RESEND_LOG_DROP_DELAY_SECONDS), set()
@@ -143,8 +144,9 @@ class ColdStorageRemover:
             await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_store_unavailable else pause)
 
     async def run_once(self) -> None:
-        """Remove the expired data of deleted databases from cold storage, and record any failures in
-        `last_error_message`.
+        """Remove the expired data of deleted databases from cold storage.
+
+        Failures are recorded in `last_error_message`.
         """
         problems: list[str] = []
         self._is_store_unavailable = False

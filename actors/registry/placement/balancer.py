@@ -33,9 +33,10 @@ _MAX_CONCURRENT_LOAD_SAMPLES: Final = 16
 
 
 class PlacementBalancer:
-    """Moves databases between hosts and dedicated actors, one at a time.
+    """Moves databases between shared host actors and dedicated actors, one at a time.
 
-    Databases that do not run as their `PlacementMode` requires move first, and then the busiest hosted databases.
+    Databases whose placement violates their `PlacementMode` move first. Then the busiest databases in host
+    actors get dedicated actors.
     """
 
     def __init__(
@@ -66,7 +67,10 @@ class PlacementBalancer:
         self._rebalance_requested.set()
 
     def on_host_report(self, host: HostSupervisor, report: HostReport) -> None:
-        """Record the load in a host's report, and start to replace the host if one of its guests is stuck."""
+        """Record the query rates that a host actor reports.
+
+        Start to replace the host actor if one of its primaries or replicas cannot be stopped.
+        """
         self._busy_databases.record_query_rates(report.busy_actors, boottime())
         if self._busy_databases.promotion_candidates(boottime()):
             self._rebalance_requested.set()

@@ -53,9 +53,9 @@ class HostSupervisorDependencies:
     """The dependencies and callbacks that all `HostSupervisor` objects share.
 
     Attributes:
-        on_host_report: Called with each report of a host.
-        get_unclosable_guests: Returns the guests of a host that cannot be closed for now.
-        on_capacity_change: Called when a host may have gained a free slot.
+        on_host_report: Called with each load report from a host actor.
+        get_unclosable_guests: Returns a host actor's primaries and replicas that cannot be closed for now.
+        on_capacity_change: Called when a host actor may have gained a free slot.
     """
 
     cluster: Cluster
@@ -71,16 +71,17 @@ class HostSupervisorDependencies:
 
 
 class HostSupervisor:
-    """Keeps one host running.
+    """Keeps one host actor running, with its guests: the primaries and replicas that share its process.
 
-    Its guests are not supervised individually, because an idle guest is alive but holds no lease.
+    Guests are not supervised individually, because an idle guest is alive but holds no lease.
 
     Attributes:
-        node: The node on which the host runs or should start, or "".
-        max_hosted_actors: The capacity in the host's last report, or 0.
-        busiest_actor_query_rates: The busiest guests in the host's last report, with their queries per second.
-        has_stuck_guest: Whether the host's process is about to be replaced, because a guest cannot be stopped.
-        has_received_full_guest_list: Whether the host has applied a complete list of assignments from this registry.
+        node: The node on which the host actor runs or should start, or "".
+        max_hosted_actors: How many guests fit according to the last report, or 0 before the first.
+        busiest_actor_query_rates: The busiest guests in the last report, with their queries per second.
+        has_stuck_guest: Whether the process is about to be replaced, because a guest cannot be stopped.
+        has_received_full_guest_list: Whether the host actor has applied a complete list of its guests from
+            this registry.
     """
 
     def __init__(self, name: str, node: str, context: HostSupervisorDependencies) -> None:
@@ -99,12 +100,12 @@ class HostSupervisor:
 
     @property
     def is_draining(self) -> bool:
-        """Whether the host runs on a draining node."""
+        """Whether the host actor runs on a draining node."""
         return self.node in self._dependencies.node_surveyor.draining_node_ids
 
     @property
     def is_about_to_stop(self) -> bool:
-        """Whether the host's process is about to end, and takes no new guests."""
+        """Whether the host process is about to end, and so takes no new primaries or replicas."""
         return self.has_stuck_guest or self.is_draining
 
     async def _run(self) -> None:
@@ -115,7 +116,7 @@ class HostSupervisor:
                 task.cancel()
 
     async def stop(self) -> None:
-        """Kill the host and stop supervising it. If that fails, raise an `Error` and keep supervising the host."""
+        """Kill the host actor and stop supervising it. If that fails, raise an `Error` and keep supervising."""
         async with self._host_replacement_lock:
             await self._dependencies.databases.catalogue.check_lease()
             await self._cluster.kill_actor(self.name)
@@ -123,7 +124,10 @@ class HostSupervisor:
 
     @property
     def placement_load(self) -> HostLoad:
-        """The host's load for placement decisions. Its capacity is 0 while the host cannot take guests."""
+        """How many primaries and replicas the host actor has and can hold, for placement decisions.
+
+        The capacity is given as 0 while the host actor is unavailable for new ones.
+        """
         is_available = (
             self._is_responding and self._are_guest_assignments_synced and not self.is_about_to_stop
         )
@@ -137,9 +141,9 @@ class HostSupervisor:
     # Assignments
 
     async def send_assignments(self, start: tuple[GuestConfig, ...] = (), stop: tuple[str, ...] = ()) -> None:
-        """Tell the host which hosted actors to start and stop. Never raises.
+        """Tell the host actor which primaries and replicas to start and stop. Never raises.
 
-        If the request fails, the host is later sent the complete list of its assignments.
+        If the request fails, the host actor is later sent the complete list of its assignments.
         """
         change, done = (
             HostAssignments(self._dependencies.message_version_counter.next_version(), start, stop),
@@ -192,17 +196,21 @@ class HostSupervisor:
     # Supervision
 
     async def refresh_report(self) -> None:
-        """Fetch and handle the host's report now. Never raises."""
+        """Fetch and handle the host actor's load report without waiting for the next poll. Never raises."""
         with contextlib.suppress(Error):
             host = self._cluster.actor_proxy(Host, self.name, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
             self._handle_report(await host.report(0.0, self._dependencies.get_unclosable_guests(self.name)))
 
     async def refresh_host_node(self) -> None:
-        """Update `node` from Ray's record of the host. Raises an `Error`."""
+        """Set `node` to the node on which Ray runs the host actor. Raises an `Error` if the lookup fails."""
         self.node = (await self._cluster.actor_process_state(self.name)).node or self.node
 
     async def replace_host(self, *, elsewhere: bool = False) -> None:
-        """Kill the host's process and start another. On the same node, guests keep their files. Raises an `Error`."""
+        """Kill the host actor and start a new one, on the same node unless `elsewhere` is set.
+
+        On the same node, its primaries and replicas keep their files. Raises an `Error` if this registry has
+        no lease, or if a request to the cluster fails.
+        """
         async with self._host_replacement_lock:
             await (
                 self._dependencies.databases.catalogue.check_lease()
@@ -243,7 +251,7 @@ class HostSupervisor:
         self._dependencies.on_capacity_change()
 
     async def _wait_for_next_report(self) -> HostReport:
-        """Poll the host until it returns a report. Replace the host meanwhile if it has failed."""
+        """Poll the host actor until it returns a load report. Replace the actor meanwhile if it has failed."""
         arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
         polling = asyncio.create_task(self._poll_for_report(arrived))
         try:
@@ -293,7 +301,7 @@ class HostSupervisor:
             await self._replace_after_failure(failure.cause)
 
     async def _relocate_if_partitioned(self, report: HostReport) -> None:
-        """Move the host to another node if it cannot reach followers that the registry can."""
+        """Move the host actor to another node if it cannot reach followers that the registry can reach."""
         quorum, now = majority(limits.FOLLOWERS), boottime()
         if len(report.unresponsive_followers) < quorum or now < self._next_relocation_allowed_at:
             self._partitioned_since = None

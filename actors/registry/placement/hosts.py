@@ -39,7 +39,7 @@ _GUEST_LAST_NODE_CACHE_SIZE: Final = 65_536
 
 
 class HostPool:
-    """Starts and supervises all hosts, and reserves slots in them.
+    """Starts and supervises all host actors, and reserves slots in them for primaries and replicas.
 
     `HostSupervisorDependencies` describes the callbacks.
     """
@@ -77,7 +77,7 @@ class HostPool:
 
     @property
     def host_names(self) -> list[str]:
-        """The names of the hosts that should run."""
+        """The names of the host actors that should be running."""
         return sorted(self._supervisors)
 
     def __getitem__(self, name: str) -> HostSupervisor:
@@ -86,38 +86,42 @@ class HostPool:
         return self._supervisors[name]
 
     async def adopt_existing_hosts(self) -> None:
-        """Supervise the hosts that run, and those that have guests in the catalogue."""
+        """Start to supervise each host actor that is running, or has primaries or replicas assigned to it."""
         for name in sorted(
             {*await self._supervisor_dependencies.cluster.host_names(), *self._awake_databases.occupied_hosts}
         ):
             _ = self[name]
 
     async def remove(self, name: str) -> None:
-        """Stop a host that has no guests, and do not start a replacement. Raises an `Error`."""
+        """Stop an empty host actor, and do not start a replacement.
+
+        Raises an `Error` if it still has primaries or replicas, or cannot be killed.
+        """
         if guests := self._awake_databases.occupied_slot_count(name):
             raise Unreachable(name, f"the host still has {guests:,} guests")
         await self[name].stop()
         del self._supervisors[name]
 
     def notify_slot_waiters(self) -> None:
-        """Wake the tasks that wait for a free slot in a host."""
+        """Wake the tasks that wait for a host actor to have room for a primary or replica."""
         self._capacity_changed_event.set()
         self._capacity_changed_event = asyncio.Event()
 
     def on_guest_closed(self, actor: str, host: str) -> None:
-        """Note that a guest has left a host, whose node keeps the guest's files."""
+        """Remember which node keeps a closed primary's or replica's files, and wake tasks that need a slot."""
         self._last_node_by_guest.put(actor, self[host].node)
         self.notify_slot_waiters()
 
     @contextlib.asynccontextmanager
     async def reserve_slot(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
-        """Reserve a host's slot for an actor, preferably on `node`. Yield the host; commit the placement in the block.
+        """Reserve a slot in a host actor for a primary or replica, and yield the host actor's name.
 
-        Without a `node`, the node on which the actor last ran is preferred.
+        The caller commits the placement inside the `with` block. A host actor on `node` is preferred or,
+        without a `node`, one on the node where the primary or replica last ran.
 
         Raises:
-            Overloaded: The region's hosts are full of databases that are in use.
-            Unreachable: No host of the region responds.
+            Overloaded: The region's host actors are full of databases that are in use.
+            Unreachable: No host actor of the region responds.
         """
         in_region = await self._nodes_in_region(region)
         is_primary, began = actor == primary_name(database_of_actor(actor)), boottime()
@@ -135,7 +139,7 @@ class HostPool:
             yield host
 
     async def has_alternative_host(self, host: HostSupervisor) -> bool:
-        """Return whether another host of the region has a free slot, or can start."""
+        """Return whether another host actor in the same region has a free slot, or a new one can be started."""
         nodes, loads = await self._nodes_in_region(host.region), self._host_loads(host.region)
         can_start = self._choose_node_for_new_host(host.region, nodes) is not None
         return can_start or any(

@@ -53,7 +53,10 @@ class DatabaseMover:
         )
 
     async def promote_to_dedicated(self, name: str) -> bool:
-        """Move a hosted database to dedicated actors. Return False if it is not hosted or cannot be drained."""
+        """Move a database from a shared host actor to dedicated actors, and return whether it moved.
+
+        It stays if it is not in a host actor, its node is draining, or its primary cannot be drained in time.
+        """
         actor = primary_name(name)
         async with self._databases.lock_name(name):
             entry = self._databases.find_active(name)
@@ -77,7 +80,10 @@ class DatabaseMover:
             return is_drained
 
     async def demote_to_host(self, name: str) -> bool:
-        """Move a dedicated database to a host. Return False if it is not dedicated or cannot be drained."""
+        """Move a database from dedicated actors to a shared host actor, and return whether it moved.
+
+        It stays if it has no dedicated actors, or its primary cannot be drained in time.
+        """
         actor = primary_name(name)
         async with self._databases.lock_name(name):
             entry = self._databases.find_active(name)
@@ -92,9 +98,10 @@ class DatabaseMover:
             return True
 
     async def evacuate_and_replace_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
-        """Replace a host that cannot stop the hosted actors named in `stuck`.
+        """Replace a host actor that cannot stop the primaries or replicas named in `stuck`.
 
-        First give the databases of those actors dedicated processes, and move the other actors to other hosts.
+        First give their databases dedicated actors, and move the remaining primaries and replicas to other
+        host actors.
         """
         for name in dict.fromkeys(map(database_of_actor, stuck)):
             with contextlib.suppress(DatabaseNotFound):
@@ -142,7 +149,10 @@ class DatabaseMover:
         await self._cluster.actor_proxy(ActorService, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS).up()
 
     async def choose_target_node(self, actor: str, source: HostSupervisor) -> str:
-        """Return the node of a host with a free slot for an actor that leaves `source`. Start a host if necessary."""
+        """Return the node to which a primary or replica should move from the host actor `source`.
+
+        That node has a host actor with a free slot. One is started if necessary.
+        """
         async with (
             self._databases.lock_name(database_of_actor(actor)),
             self._host_pool.reserve_slot(actor, source.region) as host,
@@ -152,7 +162,10 @@ class DatabaseMover:
     async def evacuate_guest(
         self, actor: str, source: HostSupervisor, node: str, seconds: float = 0.0
     ) -> None:
-        """Move a primary or replica out of a retiring host, preferably to `node`. A primary has `seconds` to drain."""
+        """Move a primary or replica from a host actor that will stop to another one, preferably on `node`.
+
+        A primary gets about `seconds` to finish its queries and transactions.
+        """
         name = database_of_actor(actor)
         async with self._databases.lock_name(name):
             entry = self._databases.find_active(name)

@@ -50,8 +50,9 @@ class TrackedDatabaseActor:
 class DatabaseActorReconciler:
     """Starts and stops primaries and replicas, dedicated or hosted, until they match the catalogue.
 
-    Invariant: every primary or replica that may be running has an `TrackedDatabaseActor`, unless its host is about to
-    receive the complete list of its assignments. A stale actor therefore stops before another database takes its name.
+    Invariant: every primary or replica that may be running has a `TrackedDatabaseActor`, unless its host
+    actor is about to receive the complete list of its assignments. A stale actor therefore stops before
+    another database takes its name.
     """
 
     def __init__(
@@ -138,9 +139,10 @@ class DatabaseActorReconciler:
         )
 
     def has_host_received_full_guest_list(self, entry: DatabaseEntry) -> bool:
-        """Return whether a database's host has applied a complete list of assignments from this registry.
+        """Return whether the host actor of a database's primary has applied this registry's full assignments.
 
-        Until then, that list may still restart the hosted primary. The result is True for a dedicated database.
+        Until then, that list of primaries and replicas to run may still restart the primary. The result is
+        True for a database with dedicated actors.
         """
         return not entry.primary_host or self._host_pool[entry.primary_host].has_received_full_guest_list
 
@@ -223,9 +225,10 @@ class DatabaseActorReconciler:
     async def prepare_database_wake(
         self, entry: DatabaseEntry, *, briefly: bool = False
     ) -> AsyncGenerator[DatabaseEntry]:
-        """Choose and reserve where a database runs, and yield its active entry. Commit the entry in the block.
+        """Reserve a place for a waking database's primary, and yield its catalogue entry, marked as active.
 
-        A database that wakes only `briefly` takes no dedicated slot, because that would start several processes.
+        The caller commits the entry inside the `with` block. With automatic placement, a database that wakes
+        only `briefly` gets no dedicated actors, because that would start several processes.
         """
         await self._stop_unwanted_actors(
             entry.name
@@ -249,10 +252,11 @@ class DatabaseActorReconciler:
     async def _should_wake_in_dedicated_actors(
         self, entry: DatabaseEntry, nodes: int, *, briefly: bool
     ) -> bool:
-        """Return whether a database should wake in dedicated actors instead of a host. Starting them takes seconds.
+        """Return whether a waking database should get dedicated actors instead of sharing a host actor.
 
-        With automatic placement it does so only if every database, awake or not, can have a slot. Among more databases
-        wakes are frequent, and the slots are kept for the busy ones.
+        With automatic placement it gets them only if all databases, awake or not, fit within the limit on
+        dedicated databases. With more databases wakes are frequent, and dedicated actors take seconds to start,
+        so they are kept for the busy ones.
         """
         mode = effective_placement_mode(entry.placement, self._config)
         if mode is not PlacementMode.AUTO:
@@ -266,10 +270,11 @@ class DatabaseActorReconciler:
         )
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
-        """Make a database's actors and route match the catalogue. After an error, go on in the background.
+        """Make a database's actors and route match the catalogue.
 
-        With `replicas` false only the primary is changed, and the caller must see to the rest. A dedicated actor that
-        must wait for its turn starts in the background.
+        On failure, schedule a background retry and raise. With `replicas` false only the primary is changed,
+        and the caller must reconcile the replicas later. A dedicated actor that must wait in the start queue
+        starts in the background.
         """
         try:
             entry = self._awake_databases.entries_by_name.get(name)
@@ -290,7 +295,7 @@ class DatabaseActorReconciler:
             raise
 
     async def open_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
-        """Place and start a replica of a hosted database."""
+        """Start a database's replica in a host actor of `region`, and return the updated catalogue entry."""
         actor = replica_name(entry.name, region)
         async with self._host_pool.reserve_slot(actor, region) as host:
             entry = await self._databases.commit_entry(entry.with_hosts(entry.hosts_by_actor | {actor: host}))
@@ -399,7 +404,10 @@ def with_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> Databa
 
 
 def has_static_replicas(entry: DatabaseEntry) -> bool:
-    """Return whether a database's replicas always run while it is awake, even in hosts, and not only on demand."""
+    """Return whether a database's replicas always run while it is awake, instead of starting on demand.
+
+    Static replicas do so even in shared host actors.
+    """
     return ReplicationSetting.parse(entry.replication).mode is ReplicationMode.STATIC
 
 

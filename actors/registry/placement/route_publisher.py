@@ -71,7 +71,10 @@ class RoutePublisher:
                 await self.publish(whole=False)
 
     async def publish(self, *, whole: bool = True) -> None:
-        """Send all routes to the routing actor, or only the changed routes if `whole` is false. Raises an `Error`."""
+        """Send all routes to the routing actor, or only the changed routes if `whole` is false.
+
+        Raises an `Error` if they cannot be delivered.
+        """
         async with self._publish_lock:
             since, changed, entries = (
                 0 if whole else self._delivered_table_version,

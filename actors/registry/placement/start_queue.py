@@ -38,7 +38,7 @@ class ActorStartQueue:
         self._starting_actors: dict[str, object] = {}
 
     def try_acquire_start_slot(self, actor: str, max_starts: int) -> bool:
-        """Return whether the actor may start now, if `max_starts` starts may run at a time. Otherwise queue the actor.
+        """Take one of `max_starts` slots for starting an actor. If it must wait, queue it and return False.
 
         After True, call `release_slot_when_up` or `remove`.
         """

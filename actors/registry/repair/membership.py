@@ -58,9 +58,9 @@ class MembershipRepair:
         return bool(members) and follower not in members
 
     def repeat_log_bootstrap(self, entry: DatabaseEntry) -> None:
-        """Bootstrap the log of a hosted database again, because a follower that never got it cannot vote.
+        """Create a hosted database's log on its followers again, because a follower without it cannot vote.
 
-        This runs for a few databases at a time, so that a flood of reports causes little work.
+        This runs for a few databases at a time, so that a flood of failure reports causes little work.
         """
         if (
             entry.database_id not in self._bootstrapping_database_ids

@@ -18,10 +18,10 @@ from raylite.policies.system import database_of_actor, primary_name, replica_nam
 
 
 class FailureReportHandler:
-    """Passes reports of unresponsive dedicated actors to `ActorSupervisor`.
+    """Passes reports of unresponsive dedicated primaries and replicas to `ActorSupervisor`.
 
-    A report never stops a hosted primary or replica, because its host is supervised. Nor does a report start an
-    actor that waits in the start queue.
+    A report never stops a primary or replica that runs in a shared host actor, because the host actor is
+    supervised instead. Nor does a report start an actor that is still queued to start.
     """
 
     def __init__(
@@ -53,7 +53,10 @@ class FailureReportHandler:
         return False
 
     async def on_primaries_unresponsive(self, database_ids: Sequence[str]) -> tuple[str, ...]:
-        """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
+        """Check the dedicated primaries that a follower reports as unresponsive, and replace the failed ones.
+
+        Return those of `database_ids` that belong to no existing database.
+        """
         awake = {one: self._databases.awake_databases.find_by_id(one) for one in database_ids}
         others = [one for one, entry in awake.items() if entry is None]
         existing = await self._databases.catalogue.existing_ids(others) if others else ()

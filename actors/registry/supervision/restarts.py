@@ -25,7 +25,7 @@ On Ray, each process adds a callback that writes to the cluster's restart histor
 
 
 def report_restart(actor: str, cause: RestartCause, detail: str = "") -> None:
-    """Report that an actor's process has ended, and that another takes its place. Never blocks."""
+    """Log that an actor's process is being replaced, and notify `restart_listeners`. Never blocks."""
     text = f"{actor}: {cause}" + (f": {detail[:_MAX_RESTART_DETAIL_CHARACTERS]}" if detail else "")
     database = database_of_actor(actor) if is_primary_or_replica(actor) else ""
     log.write_event(log.Event("restart", text, actor.partition(":")[0], database=database))

@@ -88,7 +88,11 @@ class ActorSupervisor:
         )
 
     async def replace_replica_if_failed(self, entry: DatabaseEntry, region: str) -> bool:
-        """Replace a replica if it has failed, and return whether it was replaced. Raises `DatabaseNotFound`."""
+        """Replace a database's replica in `region` if it has failed. Return whether it was replaced.
+
+        Raises:
+            DatabaseNotFound: The database has been deleted.
+        """
         actor = replica_name(entry.name, region)
         return await self._replace_if_failed(
             entry,
@@ -170,7 +174,10 @@ async def detect_registry_failure(
 
 
 async def has_lease_expired(members: Members, inspect: InspectMemberLog, seconds: float) -> bool:
-    """Return whether it is certain that no quorum grants a lease. An unresponsive follower may grant one."""
+    """Return whether the primary's lease has certainly expired, because no quorum of followers grants it.
+
+    An unresponsive follower is assumed to still grant the lease.
+    """
     free: list[Member] = []
 
     async def ask(member: Member) -> None:

@@ -124,7 +124,7 @@ def serve(
 
 
 def start_gateways(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
-    """Start the HTTP gateways and return their URLs. This process must have joined the system."""
+    """Start the HTTP gateways and return their URLs. This process must already be connected to raylite."""
     from raylite.router.execution.background import background
     from raylite.router.gateway import gateway
 
@@ -227,7 +227,10 @@ def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
 
 
 def _token_details(one: Token, names: Mapping[str, str]) -> dict[str, object]:
-    """Return a token's details for printing. `print_names` maps database ids to names, and lacks deleted databases."""
+    """Return an API token's details for printing.
+
+    `names` maps database ids to names. A deleted database is not in it, and is shown by its id.
+    """
     return {
         "name": one.name,
         "scope": str(one.scope),

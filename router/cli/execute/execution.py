@@ -145,9 +145,10 @@ def _read_small_sql_file(path: Path) -> str:
 
 
 def _failure_in_empty_database(statements: Sequence[str]) -> str:
-    """Return the error that the first statement would raise in an empty database, or "". It is compiled, not run.
+    """Return the error that the first statement would raise in an empty database, or "".
 
-    Creating the database and deleting it after a failure could delete the writes of another client.
+    The statement is only compiled, before the real database is created. Deleting a new database after a
+    failed statement instead could delete the writes of another client.
     """
     first = next((one for one in statements if first_word(one) not in ("PRAGMA", "BEGIN")), "")
     with closing(apsw.Connection(":memory:")) as connection, suppress(apsw.Error, ValueError):

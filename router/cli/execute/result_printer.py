@@ -16,10 +16,11 @@ from raylite.router.execution.results import Meta, Result
 
 
 class ResultPrinter:
-    """Prints the result of each statement, and then a summary.
+    """Prints the result of each statement of `raylite execute`, and then a summary.
 
     Attributes:
-        output_mode: A mode of the renderer, or None for the JSON document, which needs whole results.
+        output_mode: A key of `rendering.OUTPUT_MODES`, or None to print one JSON document at the end.
+            That document cannot take streamed results.
         statement_count: The number of statements that ran.
         changed_row_count: The number of rows that the statements changed.
     """

@@ -175,9 +175,13 @@ def _report_cold_storage_problems(problems: list[str], given: str) -> None:
 
 
 def _check_running_cluster(cluster: ClusterFile, options: _StartOptions) -> list[str]:
-    """Check a running cluster, and describe the nodes that cannot use the cold storage that `--cold` named.
+    """Check that a running cluster matches this raylite version and the options of `raylite up`.
 
-    Raises `UnsupportedVersion` if the cluster has another version, and `NotAllowed` if it has other settings.
+    Return messages about the nodes that cannot use the cold storage that `--cold` named.
+
+    Raises:
+        UnsupportedVersion: The cluster has another version.
+        NotAllowed: The cluster has other settings.
     """
     try:
         system.join(cluster)
@@ -303,10 +307,10 @@ def find_running_cluster(path: Path) -> system.ClusterFile | None:
 def _start_cluster(
     path: Path, regions: str, what: str, start: SystemStartFunction[ResultT]
 ) -> tuple[str, ResultT]:
-    """Start a head node, or join the cluster at RAY_ADDRESS, and start raylite's actors in it.
+    """Start a head node, or join the cluster at RAY_ADDRESS, and call `start` to start raylite's actors.
 
-    Return the cluster's address and the result of `start`. A head node that this function started is stopped after an
-    error. If that does not happen, the next start stops its remaining processes.
+    Return the cluster's address and the result of `start`. After an error, a head node that this function
+    started is stopped. If that cleanup does not run, the next start stops the leftover processes.
     """
     existing = os.environ.get("RAY_ADDRESS")
     names, region_locations = parse_regions(regions.split(",") if regions else DEFAULT_REGIONS)
@@ -366,11 +370,10 @@ def _stop_head_and_remove_cluster_file(path: Path, cluster: ClusterFile) -> list
 def _run_in_cluster(
     path: Path, enter: Callable[[], ClusterFile], work: Callable[[DataDirectory], ResultT]
 ) -> tuple[str, ResultT]:
-    """Run the function `work` while connected to a Ray cluster, with the data directory locked.
+    """Lock the data directory, connect to the Ray cluster that `enter` returns, and call `work`.
 
-    The cluster is the one that `enter` returns, and its address is recorded.
-
-    Return the resolved address, which differs from a given "auto", and the result of `work`.
+    Return the cluster's actual address (never "auto") and the result of `work`. The address is also saved
+    in the data directory.
     """
     directory = DataDirectory(path)
     directory.lock()

@@ -76,12 +76,15 @@ _BATCH_TIMEOUT_SECONDS: Final = 5.0
 
 
 class Migration(NamedTuple):
-    """One migration file. The database records its name, which is its path relative to the migrations folder.
+    """One migration file. Its name is its path relative to the migrations folder.
+
+    A database records its applied migrations by name. A staged migration is a temporary copy of the file
+    that starts with the SQL to make that record.
 
     Attributes:
-        batch_statements: The statements of a staged migration that needs no import.
+        batch_statements: The statements of a staged migration, or () if it must run as a file import.
         checksum: The checksum of the text, or "" if the file was not read.
-        is_blank: Whether a staged migration has no statements.
+        is_blank: Whether the original file has no statements. It is set only for a staged migration.
     """
 
     name: str
@@ -128,9 +131,13 @@ def list_migration_files(folder: Path) -> list[Migration]:
 
 
 async def find_pending_migrations(database: AsyncDatabase, folder: Path) -> list[Migration]:
-    """Return the migrations that the database lacks, in order. Name skipped and changed files on standard error.
+    """Return the migrations in `folder` that the database has not applied, in order.
 
-    Raises `ParameterError` if the database does not show which migrations it has.
+    Print a warning on standard error for each file that is skipped, or has changed since it was applied.
+
+    Raises:
+        ParameterError: The database lists an applied `migration.sql` without its folder, so it is unknown
+            which migration that was.
     """
     found = await asyncio.to_thread(with_checksums, list_migration_files(folder))
     missing, warnings = await select_pending_migrations(database, found)
@@ -232,11 +239,10 @@ def stage_migration_files(found: Sequence[Migration], folder: Path) -> list[Migr
 
 
 def _batch_statements(path: Path, name: str) -> tuple[str, ...]:
-    """Validate a migration file, and return its statements if they can be sent as one batch, or else ().
+    """Validate a migration file, and return its statements for one batch, or () if it needs a file import.
 
-    They can if the file is small and a batch would run them exactly as a file import does.
-
-    An import has its own rules for foreign keys, PRAGMAs and transactions. They do not affect CREATE and ALTER.
+    Only a small migration of CREATE and ALTER statements is batched. Other statements could behave
+    differently in a batch, because an import has its own rules for foreign keys, PRAGMAs and transactions.
     """
     is_small = path.stat().st_size <= _MAX_BATCHED_MIGRATION_BYTES
     with translate_file_errors(path), path.open("rb") as file:
@@ -250,10 +256,11 @@ def _batch_statements(path: Path, name: str) -> tuple[str, ...]:
 async def apply_staged_migration(
     database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None = None
 ) -> bool:
-    """Apply a migration file that already includes the SQL to record it. See `apply` for the result and errors.
+    """Apply a migration whose file already starts with the SQL that records it as applied.
 
-    A batch takes one round trip, and an import takes four. If the batch fails, the import follows, because it has a
-    longer timeout and reports the line of an error. The table's unique index keeps both from taking effect.
+    If possible, send it as a batch, which takes one round trip where a file import takes four. A failed
+    batch is retried as an import, which has a longer timeout and reports the line of an error. The unique
+    index of the migrations table lets only one attempt take effect. See `apply` for the result and errors.
     """
     if (
         migration.is_blank
@@ -367,14 +374,10 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
 
 
 def _write_staged_file(migration: Migration, target: Path) -> Migration:
-    """Copy a migration to `target`, and prefix its first line with the SQL that records it as applied.
+    """Copy a migration to `target` with a prefix of SQL that records it as applied, and return the copy.
 
-    The prefix adds no line, so errors keep their line numbers.
-
-    At the end of the file, that SQL could become part of a comment that the migration does not close.
-
-    Returns:
-        The staged migration.
+    The prefix adds no line, so errors keep their line numbers. That SQL is not appended, because an
+    unclosed comment at the end of the migration would hide it.
     """
     text = read_utf8(migration.path, limits.TRANSFER_BYTES)
     name, checksum = migration.name.replace("'", "''"), _checksum(text)

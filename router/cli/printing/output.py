@@ -88,7 +88,10 @@ def print_names(what: str, found: Sequence[str], *, as_json: bool) -> None:
 
 
 def print_table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "") -> None:
-    """Print rows with the same keys as a table or as JSON. A table without rows is replaced by the text `empty`."""
+    """Print rows with the same keys as a table or as JSON.
+
+    In place of a table without rows, print the message that is passed as `empty`.
+    """
     if as_json:
         print_json(rows)
     elif rows:

@@ -35,7 +35,10 @@ def printable_line(text: str) -> str:
 
 
 def describe_primary_placement(host: str, *, asleep: bool) -> str:
-    """Return where a database's primary runs: "hibernating", the name of its host, or "dedicated" if `host` is ""."""
+    """Return a label for where a database's primary runs.
+
+    The label is "hibernating", the name of a shared host actor, or "dedicated" for an actor of its own.
+    """
     return "hibernating" if asleep else host or "dedicated"
 
 

@@ -22,7 +22,10 @@ _COMMIT_KEYWORDS: Final = frozenset({"COMMIT", "END", "RELEASE"})
 
 
 class TransactionState(enum.Enum):
-    """The state of the shell's transaction: none (autocommit), open, or lost, when statements fail until ROLLBACK."""
+    """The state of the shell's transaction: none (autocommit), open, or lost.
+
+    A lost transaction was rolled back by raylite. Statements then fail until the user enters ROLLBACK.
+    """
 
     NONE = enum.auto()
     OPEN = enum.auto()
@@ -153,7 +156,10 @@ class ShellConnection:
                 self.fetch_rows("SELECT 1")
 
     def await_cancellation(self) -> InterruptOutcome:
-        """After Ctrl-C, wait until the server has stopped the statement. A second Ctrl-C ends the wait."""
+        """After Ctrl-C, wait until the server has stopped the statement, and return the statement's outcome.
+
+        A second Ctrl-C ends the wait.
+        """
         outcome, self._interrupted_statement_outcome = (
             self._interrupted_statement_outcome,
             InterruptOutcome.CANCELLED,

@@ -68,10 +68,11 @@ class ArgumentKind(enum.Enum):
 
 @dataclass(frozen=True)
 class DotCommand:
-    """A dot command, such as `.tables`. Its function takes the shell and the arguments, and has the help as docstring.
+    """A dot command of the shell, such as `.tables`.
 
     Attributes:
-        argument_completions: For each argument, its kind or its possible values.
+        function: Runs the command, given the shell and the arguments. Its docstring is the help text.
+        argument_completions: For each argument, its kind or its possible values, for Tab completion.
     """
 
     name: str

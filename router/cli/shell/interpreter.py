@@ -36,11 +36,11 @@ class ShellInterpreter:
     """Runs the statements and dot commands of one shell, and holds its settings.
 
     Attributes:
-        status: The exit status. A script's first error sets it.
+        exit_status: The shell's exit status. A script's first error sets it.
         has_quit: Whether the shell must run no further input.
         stops_on_error: Whether an error stops the running scripts.
-        shows_counts: Whether the number of returned or changed rows follows each statement.
-        shows_time: Whether the run time follows each statement.
+        shows_row_counts: Whether the number of returned or changed rows is printed after each statement.
+        shows_run_time: Whether the run time is printed after each statement.
     """
 
     def __init__(self, connection: ShellConnection, output: Printer, *, is_interactive: bool) -> None:

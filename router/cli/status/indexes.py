@@ -31,7 +31,6 @@ class _CandidateIndexRecorder:
 
     def __init__(self) -> None:
         self.candidate_indexes: dict[tuple[str, tuple[str, ...]], None] = {}
-        self._columns: dict[str, list[str]] = {}
 
     def Create(
         self, _connection: object, _module: str, _database: str, name: str, *columns: str

@@ -58,12 +58,12 @@ _LOAD_COLUMN_HEADERS: Final = (
 
 
 class ActorRates(msgspec.Struct, frozen=True):
-    """The queries, rows and failures per second of one primary, replica or shared host.
+    """The queries, rows and failures per second of one primary, replica or host actor.
 
     Attributes:
-        database: The database's name, or the host's name in the rate of a host.
-        seconds: The summed time of all queries, from arrival to response.
-        host: The host of a hosted primary or replica, or "". The host's own rates include these rates.
+        database: The database's name, or the actor's name if these are the rates of a host actor.
+        seconds: The summed latency of all queries, from arrival to response, per second of elapsed time.
+        host: The host actor that runs this primary or replica, or "". Its rates include these rates.
     """
 
     database: str
@@ -84,8 +84,8 @@ class DatabaseLoad(msgspec.Struct):
     Attributes:
         replica_query_fraction: The fraction of the queries that replicas served.
         seconds: The mean latency of a query.
-        lag_ms: The lag of the slowest replica.
-        host: The host of the primary, or "" if the primary is a dedicated actor.
+        lag_ms: The replication lag of the slowest replica.
+        host: The host actor that runs the primary, or "" if the primary is a dedicated actor.
     """
 
     database: str
@@ -103,7 +103,7 @@ class DatabaseLoad(msgspec.Struct):
 def actor_rates(
     before: Iterable[ActorStatus], now: Iterable[ActorStatus], elapsed: float, host: str = ""
 ) -> list[ActorRates]:
-    """Return the load per second of each primary, replica and host, from two samples of their query counters.
+    """Return the query rates of each primary, replica and host actor, from two samples of their counters.
 
     A process that is missing from `before` gets rates of zero.
     """
@@ -132,9 +132,9 @@ def actor_rates(
 
 
 def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> list[ActorRates]:
-    """Return the load per second between two status samples, for each primary, replica and shared host.
+    """Return the query rates between two status samples, for each primary, replica and host actor.
 
-    Of the primaries and replicas that run in hosts, only the sampled ones are included.
+    Of the primaries and replicas that run in host actors, only the sampled ones are included.
     """
     everything = chain(now.actors, *now.guests.values())  # a replica's primary may run in another host
     current = {(one.actor, one.pid): one for one in with_zero_lag_if_caught_up(everything)}
@@ -147,7 +147,10 @@ def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> lis
 
 
 def total_queries_per_second(found: Iterable[ActorRates]) -> float:
-    """Return the queries per second of the whole system. Hosted primaries and replicas count only in their host."""
+    """Return the queries per second of the whole system.
+
+    A primary or replica that runs in a host actor is skipped, because that actor's rate includes it.
+    """
     return sum(one.queries_per_second for one in found if not one.host)
 
 
@@ -178,7 +181,7 @@ def database_loads(found: Iterable[ActorRates]) -> list[DatabaseLoad]:
 def render_top(
     system: SystemStatus, busiest: list[DatabaseLoad], height: int, total: float = 0.0, pattern: str = ""
 ) -> RenderableType:
-    """Render one screen of `raylite top`: the problems, the hosts and as many matching databases as fit.
+    """Render one screen of `raylite top`: problems, host actors and as many matching databases as fit.
 
     `total` is the whole system's number of queries per second.
     """

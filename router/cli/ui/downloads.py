@@ -107,7 +107,7 @@ def _deduplicate_column_names(columns: Sequence[str]) -> list[str]:
 def add_download_button(
     choices: Iterable[str], download: Callable[[str], Awaitable[None]]
 ) -> ui.dropdown_button:
-    """Add a menu of downloads, which shows a spinner while the file is written."""
+    """Add a Download button with a drop-down menu to the page. It shows a spinner while `download` runs."""
 
     async def start(choice: str) -> None:
         button.props("loading")

@@ -30,7 +30,7 @@ _MAX_RECENT_DATABASES: Final = 32
 
 
 class LoadSample(msgspec.Struct, frozen=True):
-    """The load per second of all sampled primaries, replicas and hosts at one time. `unix_time` is a Unix timestamp."""
+    """The query rates of all sampled primaries, replicas and host actors at one time."""
 
     unix_time: float
     rates: Sequence[ActorRates]
@@ -136,10 +136,10 @@ class SystemMonitor:
     def chart_series(
         self, database: str, value: Callable[[ActorRates], float]
     ) -> dict[str, list[tuple[float, float]]]:
-        """Return chart lines of (Unix time in milliseconds, value) points.
+        """Return the load history as chart lines of (Unix time in milliseconds, value) points.
 
-        A database gets one line for its primary and one for each replica. "" gives one line for each region, summed
-        over all databases.
+        There is one line for the database's primary and one for each replica. If `database` is "", there is
+        one line for each region, summed over all databases.
         """
         found: dict[str, dict[float, float]] = {}
         for sample in self.load_samples:

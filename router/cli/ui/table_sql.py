@@ -54,7 +54,10 @@ class BoundSql(NamedTuple):
 
 @dataclass(frozen=True)
 class Column:
-    """A column of a table or view. `primary_key_position` is its position in the primary key, from 1, or 0."""
+    """A column of a table or view.
+
+    `primary_key_position` counts from 1, and is 0 if the column is not part of the primary key.
+    """
 
     name: str
     type: str = ""

@@ -52,8 +52,9 @@ def display_value(value: Value) -> str:
 
 
 def editable_text(value: Value, *, is_text: bool) -> str | None:
-    """Return a text that `parse_cell_input` turns back into exactly this value, or None if a text field cannot hold
-    one.
+    """Return the text for editing a value in a grid cell, or None if a text field cannot hold the value.
+
+    `parse_cell_input` turns the text back into exactly this value.
     """
     if isinstance(value, str | bytes) and len(value) > MAX_CELL_LENGTH:
         return None

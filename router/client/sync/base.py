@@ -25,7 +25,10 @@ MIN_TIMEOUT_SECONDS = 0.001
 
 
 class BlockingHandle:
-    """The base class of blocking handles. Queries run on the background loop. `seconds` is the default timeout."""
+    """The base class of the synchronous API's objects, such as `Database` and `Statement`.
+
+    Their queries run on the background event loop. `seconds` is the default timeout.
+    """
 
     def __init__(self, asker: QueryExecutor, seconds: float) -> None:
         self._asker, self._seconds = asker, seconds
@@ -36,9 +39,11 @@ class BlockingHandle:
     def _run_blocking(
         self, ask: Callable[[float, WritePermit], Coroutine[object, object, ResultT]], timeout: float | None
     ) -> ResultT:
-        """Run a query other than COMMIT and block for its result. Only a sent write can raise `OutcomeUnknown`.
+        """Run the coroutine function `ask`, which sends a query other than COMMIT, and block for its result.
 
-        `BackgroundLoop.run` raises that error for any work that is cut off by a shutdown or by a blocked event loop.
+        `BackgroundLoop.run` raises `OutcomeUnknown` for any work that a shutdown or a blocked event loop cuts
+        off. In a transaction, that error becomes `TransactionLost`. Otherwise it becomes `Unreachable` unless
+        a write was sent.
         """
         seconds, permit = self._resolve_timeout(timeout), WritePermit()
         if isinstance(self._asker, FunctionQueryExecutor):
@@ -62,7 +67,10 @@ class BlockingHandle:
 
 
 def call_soon_in_background(callback: Callable[[], None]) -> None:
-    """Schedule a rollback on the background loop. If the loop has ended, so have its connections and transactions."""
+    """Schedule a callback on the background event loop. Do nothing if that loop is not running.
+
+    The callbacks are rollbacks. Dropping one is safe, because a loop's transactions end with the loop.
+    """
     if (loop := background.loop_if_started) is not None:
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(callback)

@@ -31,9 +31,10 @@ _initial_class_attributes: Final[WeakKeyDictionary[type, frozenset[str]]] = Weak
 
 
 def pickle_request(value: object, *, with_own_code: bool) -> bytes:
-    """Pickle a function or its arguments. Raise `NotAllowed` if they include a database handle.
+    """Pickle the function or the arguments of a `Database.call`.
 
-    With `with_own_code`, the pickle contains what it uses of the program's own modules, instead of naming them.
+    With `with_own_code`, functions and classes from the user's own modules are pickled by value instead of
+    by name. Raise `NotAllowed` if the pickle would include a database handle.
     """
     file = io.BytesIO()
     _RequestPickler(file, with_own_code).dump(value)

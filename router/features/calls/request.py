@@ -177,7 +177,7 @@ def _pickle_or_raise(what: str, value: object, with_own_code: bool) -> bytes:
 
 
 def _load_exception(pickled: bytes) -> Exception | None:
-    """Unpickle the exception that the remote function raised, if this process can do so."""
+    """Unpickle the exception that a `Database.call` function raised. Return None if unpickling fails."""
     with contextlib.suppress(Exception):
         if pickled and isinstance(found := pickle.loads(pickled), Exception):
             return found

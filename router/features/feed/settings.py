@@ -50,7 +50,7 @@ async def alter_feed(
     seconds: float | None,
     permit: WritePermit | None = None,
 ) -> None:
-    """Change the feed's settings with an ordinary write."""
+    """Change the settings of a database's change feed, by sending an ordinary write to the primary."""
     statement = Statement(ALTER_FEED_SQL, (msgspec.json.encode(alteration).decode(),))
     await asker.run_query(Mode.RUN, (statement,), seconds, permit)
 
@@ -71,7 +71,7 @@ def validate_table_names(names: Sequence[object]) -> tuple[str, ...]:
 def build_retention_change(keep_seconds: object, keep_bytes: object) -> FeedSettingsChange:
     """Build the `FeedSettingsChange` that sets the change feed's retention limits.
 
-    Raise `ParameterError` if invalid.
+    Raise `ParameterError` if a limit is negative or is not a finite number.
     """
     seconds, size = (
         _validate_retention_limit("keep_seconds", keep_seconds),

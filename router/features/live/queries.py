@@ -59,16 +59,16 @@ def _live_result(result: Result, bookmark: str) -> LiveResult:
 
 
 class ResultPoller:
-    """Polls the server for the changed results of one live query.
+    """Long-polls a primary or replica for changes in the result of one live query.
 
     Args:
-        session: Supplies the bookmark that each result must include, and sees each result.
-        statement: The statement.
+        session: Each result is at least as new as this session's bookmark, and then advances it.
+        statement: The read-only statement to watch.
         seconds: The time limit for each run, and for retries while no primary or replica responds.
         digest: The digest of a result that the consumer already has.
 
     Attributes:
-        last_result_digest: The digest of the last accepted result.
+        last_result_digest: The digest of the last result that the consumer received.
     """
 
     def __init__(

@@ -170,7 +170,7 @@ class _VectorColumn:
         return int((await self._select(f"SELECT count(*) {self._from_clause}"))[0][0])
 
     async def check_vectors(self, dimensions: int) -> None:
-        """Raise for the first value that is neither NULL nor a valid vector."""
+        """Raise `ParameterError` if a non-NULL value of the column is not a valid vector of `dimensions`."""
         described = f"t._rowid_, typeof({self._quoted_column_name}), length({self._quoted_column_name})"
         invalid = (
             f"SELECT {described} {self._from_clause} AND NOT "

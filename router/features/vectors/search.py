@@ -41,7 +41,7 @@ def build_search_statement(
     effort: float,
     exact: bool,
 ) -> Statement:
-    """Validate the arguments of a search and return its statement."""
+    """Validate the arguments of a vector search, and return the SQL statement that performs it."""
     check_table_and_column_names(table, column)
     check_metric(metric)
     if isinstance(k, bool) or not hasattr(k, "__index__") or k < 1:
@@ -69,10 +69,10 @@ def build_search_statement(
 
 @lru_cache(64)
 def _search_sql(table: str, column: str, where: str | None, columns: tuple[str, ...] | None) -> str:
-    """Return the SQL of a search.
+    """Return the SQL of a nearest-neighbour search on a vector column.
 
-    SQLite numbers named parameters in the order of their first use, which `build_search_statement` follows.
-    With a bare parameter after LIMIT, SQLite would compile the statement again for each search.
+    SQLite numbers named parameters by first use, so `build_search_statement` binds them in that order.
+    LIMIT adds 0 to its parameter, because a bare one would make SQLite recompile for each search.
     """
     source = quote_identifier(table)
     indexed = "raylite_vector_metric(:_table, :_column)"

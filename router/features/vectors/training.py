@@ -99,7 +99,10 @@ def train_vec1_model(
 
 
 def _compressed_vector_bytes(dimensions: int) -> int:
-    """Return the size of a compressed vector. Every byte must encode at least one element."""
+    """Choose the size in bytes to which the index quantizes a vector with this many dimensions.
+
+    The dimensions are divided among the bytes, and every byte must get at least one.
+    """
     codes = range(
         max(
             limits.MIN_VECTOR_DIMENSIONS_FOR_TRAINING, min(dimensions // _DIMENSIONS_PER_QUANTIZED_BYTE, 256)

@@ -248,9 +248,9 @@ class ArrowSource:
 def batches_from_arrow(
     data: pa.RecordBatch | pa.Table, source: ArrowSource | None = None
 ) -> Iterator[ColumnBatch]:
-    """Convert Arrow data to size-limited batches of SQLite values, and yield at least one.
+    """Convert Arrow data to size-limited batches of SQLite values, and yield at least one batch.
 
-    Without `source`, convert as for a new table.
+    `source` supplies the target table and the load options. The default assumes a new table.
     """
     source = source or ArrowSource(TargetTable("", []), TableLoadOptions())
     for part in split_into_bounded_slices(data):

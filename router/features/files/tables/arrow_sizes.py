@@ -23,7 +23,10 @@ _UINT32_PER_BINARY_VIEW: Final = 4
 
 
 def rows_per_batch(rows: int, columns: int, size_bytes: int) -> int:
-    """Return the number of rows per batch that keeps data of this shape and size within the chunk limits."""
+    """Return how many rows fit in one upload chunk, whose bytes and number of values are both limited.
+
+    The arguments describe the data that is to be split.
+    """
     by_size = limits.TABLE_LOAD_CHUNK_BYTES * rows // max(1, size_bytes)
     return max(1, min(limits.TABLE_LOAD_CHUNK_VALUES // max(1, columns), by_size))
 

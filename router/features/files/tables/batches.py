@@ -32,7 +32,7 @@ _MAX_ENCODED_CHUNK_BYTES: Final = 4 * limits.TABLE_LOAD_CHUNK_BYTES
 class ValueKinds(enum.Flag):
     """The set of SQLite storage classes that occur among a column's values.
 
-    LARGE is an integer that a REAL cannot hold exactly.
+    `LARGE_INTEGER` is an integer that a REAL cannot hold exactly.
     """
 
     NONE = 0
@@ -141,7 +141,7 @@ class RowEncoder:
         return notes
 
     def encode(self, batch: ColumnBatch) -> Iterator[bytes]:
-        """Yield encoded `RowChunk`s of bounded size.
+        """Convert a batch of rows to the target column types, and yield encoded `RowChunk`s of bounded size.
 
         Raise `ParameterError` for a value that does not fit its column.
         """

@@ -112,7 +112,7 @@ class CellReader:
         return []
 
     def read_row_blocks(self) -> Iterator[list[Any]]:
-        """Yield the rows as one Arrow array of text for each column."""
+        """Yield the CSV file's rows in blocks. A block has one Arrow array of text for each column."""
         while block := self._line_reader.next_block(
             _READ_BLOCK_CHARACTERS * (1 + self._layout.column_count // _COLUMNS_PER_EXTRA_READ_BLOCK)
         ):
@@ -141,9 +141,10 @@ class CellReader:
         return True
 
     def _parse_with_arrow(self, block: str) -> list[Any] | None:
-        """Parse a block with Arrow, which is several times faster. Return None if it needs Python's parser.
+        """Parse a block of CSV text with Arrow, which is several times faster than Python's parser.
 
-        Blocks with quotes or errors do, because Arrow accepts an unclosed quote and reports no line numbers.
+        Return None if the block has quotes or errors. Python's parser must then read it, because Arrow
+        accepts an unclosed quote and reports no line numbers.
         """
         if (
             (self._parses_quotes and '"' in block)
@@ -226,7 +227,10 @@ class CellReader:
         )
 
     def _cells_to_row_values(self, cells: list[str], text: str, line: int) -> Sequence[str | None] | None:
-        """Return the values of a row, or None for an empty row."""
+        """Return a CSV row's text values, with None for each NULL. Return None instead if the row is empty.
+
+        Raise `ParameterError` if the row has too few fields, or extra fields that are not blank.
+        """
         width = self._layout.column_count
         has_quotes = self._parses_quotes and '"' in text
         has_empty_text = has_quotes and '""' in text and "" in cells and not self._is_every_field_quoted

@@ -93,7 +93,10 @@ class _SampleRow(NamedTuple):
 
 
 class _DelimiterCandidate(NamedTuple):
-    """A possible delimiter: the CSV layout that it produces, and its scores, in order of importance."""
+    """A possible CSV delimiter, with the layout that it produces and measures of how well it fits.
+
+    The measures are in order of importance.
+    """
 
     layout: CsvLayout
     header_matches_target_table: bool = False
@@ -206,7 +209,7 @@ def _matches_table_columns(row: _SampleRow, target: TargetTable) -> bool:
 def _find_header_or_first_row(
     rows: Sequence[_SampleRow], options: TableLoadOptions, target: TargetTable
 ) -> int:
-    """Return the position of the header, or of the first row if there is no header."""
+    """Return the index in `rows` of the CSV header, or of the first data row if there is no header."""
     if options.skip_lines is not None:
         return 0
     if not options.header:
@@ -261,7 +264,7 @@ def _sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
 
 
 def _count_title_rows(rows: Sequence[_SampleRow]) -> int:
-    """Return the index of the header among the sample rows: 0, unless the first rows are clearly a title."""
+    """Return the number of title rows above the CSV header, or 0 unless they are clearly a title."""
     body = rows[len(rows) // 2 :]
     [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)
     columns = set[int]().union(*[row.non_empty_columns for row in body if len(row.cells) == width])

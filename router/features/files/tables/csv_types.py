@@ -40,12 +40,11 @@ _NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC
 
 
 class NumberFormat(enum.Enum):
-    """The number format of a CSV column.
+    """The notation in which a CSV column writes its numbers.
 
-    `NumberFormat.DECIMAL_POINT` and `NumberFormat.DECIMAL_COMMA` are decimal numbers with that decimal separator.
-    `NumberFormat.INTEGER_IN_DECIMAL_POINT_LOCALE` and `NumberFormat.INTEGER_IN_DECIMAL_COMMA_LOCALE` are integers in
-    the same two conventions, which may have thousands
-    separators.
+    `DECIMAL_POINT` (1,234.5) and `DECIMAL_COMMA` (1.234,5) may have a fraction.
+    `INTEGER_IN_DECIMAL_POINT_LOCALE` (1,234) and `INTEGER_IN_DECIMAL_COMMA_LOCALE` (1.234) are integers
+    that may have thousands separators.
     """
 
     INTEGER = enum.auto()
@@ -380,6 +379,6 @@ def _any_true(mask: Any) -> bool:
 
 
 def _describe_first_mismatch(cells: Any, pattern: str, first_row: int) -> str:
-    """Describe the first cell that does not match a pattern."""
+    """Return the row number and text of the first cell that does not match `pattern`, for a message."""
     at = compute.index(compute.match_substring_regex(cells, pattern), False).as_py()
     return f"row {first_row + at} has {quote_excerpt(cells[at].as_py())}"

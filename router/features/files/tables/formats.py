@@ -75,7 +75,7 @@ def choose_export_format(
 
 
 def require_files_extra(action: str, module: str = "pyarrow") -> None:
-    """Raise `NotAllowed` unless a library of the `files` extra is installed."""
+    """Raise `NotAllowed` unless `module`, an optional dependency from `raylite[files]`, is installed."""
     if find_spec(module) is None:
         raise NotAllowed(
             f"{action} without raylite's `files` extra", "Install it with `pip install 'raylite[files]'`."

@@ -21,13 +21,13 @@ _LOAD_AS_ONE_ROW_ADVICE: Final = "To load the object as one row, pass `kind='jso
 def unwrap_rows(
     records: Iterator[JsonObject], target: TargetTable, key: str | None, notes: list[str], *, is_object: bool
 ) -> Iterator[JsonObject]:
-    """Return the row objects of a JSON file, unwrapping an envelope such as `{"data": [...]}` if there is one.
+    """Return the row objects of a JSON file, unwrapping any envelope such as `{"data": [...]}`.
 
     Args:
-        records: The objects.
-        target: The table. A key that is one of its columns is never taken for an envelope.
+        records: The file's top-level JSON objects.
+        target: The table to load. A key that names one of its columns is never taken for an envelope.
         key: The key that holds the rows in each object, if the caller chose one.
-        notes: Receives what was assumed.
+        notes: Receives messages that tell the user where the rows were assumed to be.
         is_object: Whether the file is a JSON document that starts with an object.
     """
     if key is not None:

@@ -38,7 +38,7 @@ def parse_hex_blob(text: str) -> bytes | None:
 def loses_digits_as_real(number: str) -> bool:
     """Return whether storing a number, given as text in Python's syntax, as a REAL would lose digits.
 
-    SQLite writes infinity as 9e999.
+    Overflow and underflow count as a loss, except for 9e999, which is how SQLite writes infinity.
     """
     mantissa, _, exponent = number.lower().partition("e")
     digits = mantissa.replace(".", "").strip("+-0")

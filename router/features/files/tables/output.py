@@ -24,7 +24,10 @@ from raylite.router.features.files.transfer.local_files import ExportDestination
 
 
 class TableOutput:
-    """Writes an exported table through a temporary file, which the end of the `with` block deletes. Methods block."""
+    """Writes an exported table to a temporary file, and then moves it to its destination.
+
+    Leaving the `with` block deletes any temporary file. All methods do blocking I/O.
+    """
 
     _writer: TableWriter
     _raw_file: BinaryIO
@@ -45,7 +48,7 @@ class TableOutput:
             self._file_exit_stack.close()
 
     def start(self, table: TargetTable, columns: Sequence[str], escape_formulas: bool) -> None:
-        """Create the file and write what precedes the rows."""
+        """Create the temporary export file, and write any header that its format needs."""
         with translate_file_errors(self._path):
             self._raw_file = self._file_exit_stack.enter_context(self._temporary_path.open("xb"))
             file: BinaryIO = self._raw_file
@@ -72,7 +75,7 @@ class TableOutput:
             return self._raw_file.tell()
 
     def finish(self) -> int:
-        """Complete the file and move it to its path, or copy it to the pipe. Return its size."""
+        """Complete the export file, and deliver it to the destination path or pipe. Return its size in bytes."""
         with translate_file_errors(self._path):
             self._writer.finish(self._cancellation_token.raise_if_cancelled_or_expired)
             self._file_exit_stack.close()

@@ -41,9 +41,10 @@ class _RowGroupSize(NamedTuple):
 
 
 class ParquetFile:
-    """Reads a Parquet file as batches.
+    """Reads a Parquet file as batches of rows to load into a table.
 
-    `name` is the file's name in messages. `advance` receives the fraction that was read, and may raise.
+    `name` is the file's name in messages. The progress callback `advance` receives the fraction that
+    was read, and may raise to stop the load.
     """
 
     _file: pa.NativeFile

@@ -68,7 +68,10 @@ class TableSourceReader:
         self.user_notes: list[str] = []
 
     def read_file(self, path: Path, name: str, scratch: Path) -> Iterator[ColumnBatch]:
-        """Read a regular file. `name` is the path that the caller gave, and `scratch` a path for a temporary file."""
+        """Read a regular file in any supported table format, such as CSV or Parquet, as batches of rows.
+
+        `name` is the path that the user gave, and `scratch` is a path for a temporary file.
+        """
         try:
             size = path.stat().st_size
         except OSError as error:

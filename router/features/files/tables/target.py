@@ -63,7 +63,10 @@ class Column(msgspec.Struct, frozen=True):
 
     @property
     def affinity(self) -> ColumnType | None:
-        """The type that SQLite converts values to, or None if the column has no type or is NUMERIC, such as DATE."""
+        """The column's SQLite type affinity.
+
+        None if the column has no declared type, or has NUMERIC affinity, as a DATE column does.
+        """
         declared = self.declared_type.upper()
         return next(
             (kind for words, kind in _SQLITE_AFFINITY_RULES if any(one in declared for one in words)), None

@@ -39,9 +39,10 @@ _ENCODING_ADVICE: Final = "Save the file as UTF-8, or name its encoding with `en
 
 
 class TextFile:
-    """A text file to load, which may be compressed with gzip.
+    """A text file to load into a table, which may be compressed with gzip.
 
-    `name` is the file's name in messages. `advance` receives the offset that was reached, and may raise.
+    `name` is the file's name in messages. The progress callback `advance` receives the file offset
+    that was reached, and may raise to stop the load.
     """
 
     def __init__(self, path: Path, name: str, advance: Callable[[int], None]) -> None:
@@ -55,7 +56,10 @@ class TextFile:
             return file.read(_FORMAT_DETECTION_BYTES)
 
     def choose_encoding(self, given: str | None, notes: list[str]) -> None:
-        """Choose the encoding for `open`. Raise `ParameterError` if the text is neither Unicode nor Western."""
+        """Set the encoding that `open` uses, from the byte order mark, `given` or the content, in that order.
+
+        Raise `ParameterError` if the content must decide, and is not UTF-8, UTF-16 or Windows-1252.
+        """
         head = self.read_first_bytes()
         if marked := next((name for mark, name in _BYTE_ORDER_MARKS if head.startswith(mark)), None):
             self._encoding = marked

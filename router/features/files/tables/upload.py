@@ -17,7 +17,10 @@ from raylite.policies.features.table_load import CHUNK_LENGTH_FIELD_BYTES, Table
 
 
 def write_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None]) -> None:
-    """Append encoded chunks of rows to the upload file. `check` is called after each chunk, and may raise."""
+    """Append encoded chunks of rows to the file that will be uploaded to the primary.
+
+    `check` is called after each chunk, and may raise to stop the load.
+    """
     with translate_file_errors(path), path.open("ab") as file:
         for chunk in chunks:
             file.writelines((len(chunk).to_bytes(CHUNK_LENGTH_FIELD_BYTES), chunk))

@@ -31,7 +31,7 @@ class TableWriter(Protocol):
         ...
 
     def finish(self, check: Callable[[], None]) -> None:
-        """Complete the file. `check` is called during long work, and may raise."""
+        """Complete the file after the last row. `check` is polled during long work, and may raise to stop it."""
         ...
 
 
@@ -63,7 +63,7 @@ class CsvWriter:
 
 
 class JsonWriter:
-    """Writes one object on each line, within an array unless `as_lines` is set."""
+    """Writes a table as a JSON array with one object for each row, or as JSON Lines if `as_lines` is set."""
 
     def __init__(self, file: BinaryIO, columns: Sequence[str], *, as_lines: bool) -> None:
         self._file, self._columns, self._is_json_lines = file, columns, as_lines

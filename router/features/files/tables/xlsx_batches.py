@@ -61,9 +61,10 @@ class _NumberFormatKind(enum.Enum):
 
 
 class XlsxSource:
-    """Reads one sheet of an Excel workbook as batches.
+    """Reads one sheet of an Excel workbook as batches of rows.
 
-    `name` is the file's name in messages. `notes` receives what was changed or assumed.
+    `name` is the file's name in messages. Warnings for the user about changed values and assumptions
+    are appended to `notes`.
     """
 
     _workbook: Workbook
@@ -81,7 +82,10 @@ class XlsxSource:
         self._keys_of_added_user_notes: set[tuple[str, str]] = set()
 
     def read_batches(self, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
-        """Yield the rows. `advance` receives the fraction that was read, and may raise."""
+        """Yield the sheet's rows as batches.
+
+        The progress callback `advance` receives the fraction that was read, and may raise to stop the load.
+        """
         with open_workbook(self._path, self._file_name, advance) as self._workbook:
             sheet = self._choose_sheet()
             with contextlib.closing(self._workbook.rows(sheet)) as all_rows:
@@ -330,7 +334,7 @@ def _classify_number_format(number_format: str) -> _NumberFormatKind:
 
 
 def _format_zero_padded(number: int, number_format: str) -> str:
-    """Write a number in a digit pattern, such as 00000-0000 for a postal code."""
+    """Format an integer with a zero-padded Excel number format, such as 00000-0000 for a postal code."""
     pattern = number_format.replace("\\", "")
     digits = list(str(number).zfill(pattern.count("0")))
     text = "".join(digits.pop() if one == "0" else one for one in reversed(pattern))[::-1]

@@ -48,7 +48,10 @@ _SAVE_AS_XLSX_OR_CSV_ADVICE: Final = "Save the spreadsheet as .xlsx or CSV. Unpa
 
 
 class Cell(NamedTuple):
-    """A cell that is not blank. Rows and columns count from 1. A date is a number with a date's `number_format`."""
+    """A non-blank cell of an Excel sheet. Rows and columns count from 1.
+
+    Excel stores a date as a number, and only `number_format` shows that it is a date.
+    """
 
     row: int
     column: int
@@ -64,10 +67,11 @@ class Cell(NamedTuple):
 
 
 class Sheet:
-    """A worksheet. `hidden_row_count` and `merged_ranges` are complete once its rows have been read.
+    """An Excel worksheet. `hidden_row_count` and `merged_ranges` are complete once its rows are read.
 
     Attributes:
-        merged_ranges: The lowest range of merged cells that starts in each column, by the column's letters.
+        merged_ranges: Maps a column's letters to the last range of merged cells that starts in that
+            column, such as "B" to "B7:C9".
     """
 
     def __init__(self, name: str, part: str, is_hidden: bool) -> None:
@@ -89,11 +93,11 @@ def open_workbook(path: Path, name: str, advance: Callable[[float], None]) -> Ge
 
 
 class Workbook:
-    """An open workbook. Its distinct texts are in memory, because cells refer to them by number.
+    """An open Excel workbook. Its shared strings stay in memory, because cells refer to them by index.
 
     Attributes:
-        date_epoch: The day from which dates count.
-        needs_recalculation: Whether the program that wrote the file asks for its formulas to be calculated again.
+        date_epoch: The day from which the workbook's serial dates count.
+        needs_recalculation: Whether the file asks for its formulas to be recalculated when it is opened.
     """
 
     def __init__(self, file: BinaryIO, name: str, advance: Callable[[float], None]) -> None:

@@ -115,7 +115,10 @@ class TransferRequestSender:
         return reply
 
     async def send(self, request: TransferRequest, seconds: float | None = None) -> TransferReply | None:
-        """Send a request and return any response. Raise `NoReply` if none arrives. `seconds` overrides the timeout."""
+        """Send an export or import request, and return the response without checking its type.
+
+        Raise `NoReply` if none arrives. `seconds` overrides the timeout.
+        """
         self.cancellation_token.raise_if_cancelled_or_expired()
         given = (
             min(limits.TRANSFER_PART_TIMEOUT_SECONDS, self.cancellation_token.seconds_left)

@@ -156,7 +156,11 @@ def _selected_tables(connection: Connection, selection: DumpSelection) -> list[_
 
 
 def _violates_foreign_keys(connection: Connection, tables: Sequence[_Table], *, is_whole: bool) -> bool:
-    """Return whether the rows would fail a foreign key check. If `is_whole`, no other table exists in the target."""
+    """Return whether importing the rows of `tables` would fail a foreign key check.
+
+    With `is_whole`, assume that the importing database has no other tables. A foreign key to any other
+    table is then a violation.
+    """
     names = {one.name.lower() for one in tables}
     for table in tables:
         keys = connection.execute('SELECT "table" FROM pragma_foreign_key_list(?)', (table.name,))
@@ -192,7 +196,10 @@ def _create_table_sql(table: _Table) -> str:
 
 
 def _with_semicolon(sql: str) -> str:
-    """Add a semicolon outside any trailing comment. A carriage return in a comment would end that comment on import."""
+    """Return an SQL statement with a final semicolon that is outside any trailing comment.
+
+    Carriage returns inside `--` comments become spaces, because they would end the comment on import.
+    """
     for comment in tokens_of_kinds(sql, TokenKind.COMMENT) if "\r" in sql else ():
         if comment.text.startswith("--") and "\r" in (text := comment.text.rstrip("\r")):
             sql = sql[: comment.start] + text.replace("\r", " ") + sql[comment.start + len(text) :]
@@ -212,7 +219,10 @@ def _virtual_table_statements(tables: Sequence[_Table]) -> Iterator[str]:
 def _vector_index_statements(
     indexes: Sequence[VectorIndexRequest], selection: DumpSelection
 ) -> Iterator[str]:
-    """Yield the SQL that rebuilds the vector indexes. A trained model derives from the rows, so it counts as data."""
+    """Yield the SQL that rebuilds the vector indexes.
+
+    An index's trained model derives from the rows, so the dump treats it as data rather than schema.
+    """
     selected = [one for one in indexes if selection.includes_schema and selection.includes_table(one.table)]
     if selected:
         yield f"{CREATE_REQUESTS_TABLE_SQL};"

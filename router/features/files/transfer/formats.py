@@ -93,7 +93,10 @@ def choose_database_export_format(path: Path, requested: str | None) -> Transfer
 
 
 def detect_import_format(name: str, head: bytes, encoding: str) -> TransferFormat:
-    """Return the format of a file that starts with `head`. Raise `ParameterError` if it has another known format."""
+    """Detect from a file's first bytes, `head`, whether it is a SQLite database or SQL text.
+
+    Raise `ParameterError` if it looks like an archive, or like a table format such as CSV.
+    """
     if head.startswith(_SQLITE_MAGIC):
         return TransferFormat.SQLITE
     for magic, description in _ARCHIVE_SIGNATURES.items():

@@ -66,7 +66,8 @@ class Importer:
     async def run(self, path: Path, name: str | None = None) -> ImportedFile:
         """Import a SQL or SQLite file. Error messages call it `name`, which defaults to its path.
 
-        Raises the error of the first statement that fails, or `OutcomeUnknown`.
+        Raises the error of the first statement that fails, or `OutcomeUnknown` if the primary's response
+        is lost and the import may have committed.
         """
         size, found = await self._prepare_and_import_file(
             path, name or pipes.display_name(path), keeps_results=False
@@ -77,7 +78,7 @@ class Importer:
         )  # fmt: skip
 
     async def execute(self, path: Path) -> ImportCommitted:
-        """Import a file in one transaction, and keep the results of its statements."""
+        """Import a file in one transaction, and return the primary's response with the statements' results."""
         _, found = await self._prepare_and_import_file(path, pipes.display_name(path), keeps_results=True)
         return found
 

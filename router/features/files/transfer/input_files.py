@@ -27,7 +27,7 @@ _READ_BLOCK_BYTES: Final = 1 << 20
 
 
 class PreparedInput(NamedTuple):
-    """A regular, uncompressed file that the primary can read. `size` is in bytes."""
+    """A file that is ready to upload for an import: an uncompressed SQLite database or UTF-8 SQL text."""
 
     path: Path
     file_format: TransferFormat

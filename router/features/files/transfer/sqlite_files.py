@@ -31,7 +31,9 @@ _RESERVED_BYTES_HEADER_SLICE: Final = slice(20, 21)
 
 
 def copy_database(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
-    """Copy one state of a database, including its WAL. Other programs may use the database meanwhile. Blocks.
+    """Copy a consistent snapshot of a SQLite file, including the commits in its WAL. Blocks.
+
+    Other programs may use the database meanwhile.
 
     Raises:
         ParameterError: The database is corrupt, or has an unfinished transaction.
